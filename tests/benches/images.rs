@@ -156,7 +156,11 @@ fn standing_at<T: Send>(board: &Board, work: impl FnOnce() -> T + Send) -> T {
 /// A large image, whole and then with another line in one of its files: to a
 /// node, and in a bundle.
 fn change(report: &mut Report) {
-    let cluster = Cluster::of(1, 1);
+    let mut cluster = Cluster::of(1, 1);
+    cluster[1].stop_agent();
+    cluster[1].flags(&["--image-share-all"]);
+    cluster[1].start_agent();
+    cluster.sees(0, 1, "ready", |node| node.status == "Ready");
     let holder = &cluster[0];
     let folder = holder.folder();
     let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
@@ -170,7 +174,7 @@ fn change(report: &mut Report) {
          && tar -C tree -xf tree.tar --exclude='./dev/*' && rm tree.tar"
     ));
     let bundles = [path("1.skep"), path("2.skep")];
-    let [whole, changed] = [1, 2].map(|version| {
+    let [(whole, one), (changed, both)] = [1, 2].map(|version| {
         let (image, stack) = (format!("large:{version}"), path("stack.yml"));
         sh(&format!(
             "echo version {version} >tree/etc/issue \
@@ -189,13 +193,29 @@ fn change(report: &mut Report) {
         say(holder, Client::Skep, &[&words[..], more].concat());
         let before = holder.sent_bytes();
         say(holder, Client::Skep, &["image", "prefetch", &image]);
-        holder.sent_bytes() - before
+        (
+            holder.sent_bytes() - before,
+            [holder, &cluster[1]].map(stored),
+        )
     });
     let [bundle, next] = bundles.map(|path| fs::metadata(path).map_or(0, |about| about.len()));
     let what = "one line changed, sent to a node, to without chunks";
     megabytes(report, what, changed, whole);
     let what = "the same as a bundle with --base, to one without";
     megabytes(report, what, next, bundle);
+    let what = "the same on the card, to the first version";
+    megabytes(report, what, both[0] - one[0], one[0]);
+    let what = "the same with --image-share-all";
+    megabytes(report, what, both[1] - one[1], one[1]);
+}
+
+/// Bytes that a board's data take.
+fn stored(board: &Board) -> u64 {
+    let told = board.run(&["du", "-sB1", &board.data().to_string_lossy()]);
+    let bytes = told.ok().split('\t').next();
+    bytes
+        .and_then(|bytes| bytes.parse().ok())
+        .expect("du tells bytes")
 }
 
 fn megabytes(report: &mut Report, what: &str, ours: u64, peer: u64) {

@@ -123,8 +123,15 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
             "one line made it send {sent} bytes"
         );
     }
+    // What did not change is on the card once, and a container writes to its own.
+    let inside =
+        |image: &str, script: &str| cluster[4].docker(&["run", "--rm", image, "sh", "-c", script]);
+    let look = "stat -Lc '%i %a' /bin/busybox";
+    let before = inside("big:1", look);
+    inside("big:2", "chmod 700 /bin/busybox").ok();
+    assert_eq!(inside("other:5", look).ok(), before.ok());
 
-    // So does what a bundle brought to a worker.
+    // What a bundle brought to a worker runs on all, too.
     let worker = &cluster[4];
     let path = |name: &str| worker.folder().join(name).display().to_string();
     let (stack, bundle) = (path("stack.yml"), path("shop.skep"));

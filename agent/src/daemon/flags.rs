@@ -85,6 +85,10 @@ pub(crate) struct Flags {
     /// than this is in use
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) image_gc_high_threshold: u8,
+    /// Keep every file once that several images have, not only programs and libraries;
+    /// containers see such files as hard links
+    #[arg(long)]
+    pub(crate) image_share_all: bool,
     /// error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     pub(crate) log_level: log::LevelFilter,

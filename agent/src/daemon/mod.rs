@@ -229,6 +229,7 @@ async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
     let data_dir = flags.data_dir.clone();
     let images = crate::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
     images.reach(registries);
+    images.share_all_files(flags.image_share_all);
     Ok(images)
 }
 

@@ -12,13 +12,14 @@ use crate::{
         blobs::{Blobs, at, make_folder},
         turns::Turns,
     },
-    unpack::{Unpacked, unpack},
+    unpack::{Unpacked, share::Donors, unpack},
 };
 use std::{
     collections::BTreeSet,
     fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 /// Names that start so are unfinished or on their way out.
@@ -30,6 +31,8 @@ pub(crate) struct Layers {
     serial: AtomicU64,
     /// Of those that unpack one.
     turns: Turns,
+    /// Not only programs are shared with other layers.
+    pub(super) shares_all: AtomicBool,
 }
 
 /// Where a layer is in its image, and what it must turn out to be.
@@ -73,6 +76,7 @@ impl Layers {
             folder,
             serial: AtomicU64::new(0),
             turns: Turns::default(),
+            shares_all: AtomicBool::new(false),
         })
     }
 
@@ -105,8 +109,16 @@ impl Layers {
             diff_id,
             size,
             husk,
-        } = unpack(blob, &draft.0, &parents, limits, husk, progress)
-            .map_err(|e| e.within(format_args!("layer {}", place.blob)))?;
+        } = unpack(
+            blob,
+            &draft.0,
+            &parents,
+            self.donors(below),
+            limits,
+            husk,
+            progress,
+        )
+        .map_err(|e| e.within(format_args!("layer {}", place.blob)))?;
         place.expect(diff_id)?;
         let path = self.path(own);
         fs::rename(&draft.0, &path).map_err(|e| at(&path, e))?;
@@ -116,6 +128,25 @@ impl Layers {
             blobs.husks.keep(husk, &place.diff_id, own);
         }
         Ok(Some(size))
+    }
+
+    /// The layers of other images than the one that has `below`, the newest first.
+    fn donors(&self, below: &[Digest]) -> Donors {
+        let mut all = BTreeSet::new();
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            if let Ok(chain) = Digest::from_hex(&entry.file_name().to_string_lossy())
+                && !below.contains(&chain)
+                && let Ok(about) = entry.metadata()
+            {
+                all.insert((about.ctime(), chain));
+            }
+        }
+        let all: Vec<PathBuf> = all
+            .iter()
+            .rev()
+            .map(|(_, chain)| self.path(chain))
+            .collect();
+        Donors::new(&all, self.shares_all.load(Ordering::Relaxed))
     }
 
     /// Holds a blob against the digest its layer must have, without unpacking.

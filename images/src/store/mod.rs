@@ -37,7 +37,7 @@ use std::{
     fs::File,
     io::ErrorKind,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 
@@ -170,6 +170,12 @@ impl Store {
     /// counts.
     pub fn reach(&self, registries: Registries) {
         let _ = self.inner.registries.set(registries);
+    }
+
+    /// Says whether new layers share every file that another has, too, or only programs
+    /// and libraries. Containers see that such a file has several links.
+    pub fn share_all_files(&self, all: bool) {
+        self.inner.layers.shares_all.store(all, Ordering::Relaxed);
     }
 
     /// How registries are reached.

@@ -13,4 +13,5 @@ mod names;
 mod parts;
 mod registry;
 mod room;
+mod sharing;
 mod space;

@@ -5,6 +5,7 @@
 
 pub(crate) mod husk;
 pub(crate) mod root;
+pub(crate) mod share;
 pub(crate) mod stream;
 mod tree;
 
@@ -16,6 +17,7 @@ use crate::{
 };
 use husk::Draft;
 use root::{Root, clean, join};
+use share::Donors;
 use std::{
     cell::{Cell, RefCell},
     io::{self, Read},
@@ -41,6 +43,7 @@ pub(crate) fn unpack(
     blob: impl Read,
     into: &Path,
     below: &[PathBuf],
+    donors: Donors,
     limits: Limits,
     husk: Option<Draft>,
     progress: &mut dyn FnMut(u64),
@@ -49,7 +52,7 @@ pub(crate) fn unpack(
         .iter()
         .map(|path| Root::open(path))
         .collect::<Result<Vec<_>>>()?;
-    let mut tree = Tree::new(Root::open(into)?, parents)?;
+    let mut tree = Tree::new(Root::open(into)?, parents, donors)?;
     let decoder = Decoder::new(blob, limits)?;
     let read = decoder.read_count();
     let mut bytes = HashingReader::new(decoder);

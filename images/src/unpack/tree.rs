@@ -9,6 +9,7 @@ use crate::{
     limits::{COPY_BYTES, DEFERRED_BYTES_MAX},
     unpack::{
         root::{Place, Root, clean, join, remove_tree},
+        share::Donors,
         stream::Member,
     },
 };
@@ -35,6 +36,7 @@ pub(crate) struct Tree {
     /// The layers below, the nearest first: they describe folders that this
     /// layer only implies.
     parents: Vec<Root>,
+    donors: Donors,
     /// The last parent used: members come folder by folder.
     recent: Option<(Place, OwnedFd)>,
     /// Folders whose times are set at the end.
@@ -46,10 +48,11 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    pub(crate) fn new(root: Root, parents: Vec<Root>) -> Result<Self> {
+    pub(crate) fn new(root: Root, parents: Vec<Root>, donors: Donors) -> Result<Self> {
         let mut tree = Self {
             root,
             parents,
+            donors,
             recent: None,
             deferred: Vec::new(),
             deferred_bytes: 0,
@@ -235,7 +238,7 @@ impl Tree {
             return self.make_folder(place, parent, name, member);
         }
         if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
-            return self.make_file(parent, name, member, body);
+            return self.make_file(place, parent, name, member, body);
         }
         if kind.is_hard_link() {
             return self.make_hard_link(parent, name, member);
@@ -308,15 +311,27 @@ impl Tree {
 
     fn make_file(
         &mut self,
+        place: &[Vec<u8>],
         parent: BorrowedFd<'_>,
         name: &[u8],
         member: &Member,
         body: &mut dyn Read,
     ) -> Result<()> {
+        let mut twin = self.donors.find(place, parent, name, member);
+        if let Some(twin) = &mut twin
+            && twin.matches(body)?
+            && twin.link(parent, name)
+        {
+            self.size += member.size;
+            return Ok(());
+        }
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || rustix::fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
         let mut file = std::fs::File::from(replacing(parent, name, create)?);
+        if let Some(twin) = twin {
+            self.size += twin.give_back(&mut file)?;
+        }
         loop {
             let n = body.read(&mut self.buffer)?;
             if n == 0 {
@@ -441,7 +456,7 @@ fn describe(fd: BorrowedFd<'_>, member: &Member) -> Result<()> {
 /// Capabilities, access lists and users' own. Not `trusted.`: an archive
 /// could redirect overlayfs to other files; not other `security.`: labels are
 /// this machine's business.
-fn is_wanted_xattr(name: &[u8]) -> bool {
+pub(super) fn is_wanted_xattr(name: &[u8]) -> bool {
     let of_users = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     let known: [&[u8]; 3] = [
         b"security.capability",

@@ -1,0 +1,123 @@
+//! What two versions of an image have in common is on the card once.
+
+use super::{build::*, parts::noise};
+use crate::{Digest, Store};
+use std::{
+    fs,
+    io::Read,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::{Path, PathBuf},
+};
+use tar::{EntryType, Header};
+
+/// Longer than what is compared at a time.
+fn program() -> Vec<u8> {
+    [b"\x7fELF".to_vec(), noise(1, 300_000)].concat()
+}
+
+fn store() -> (tempfile::TempDir, Store) {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::open_with(folder.path(), small()).unwrap();
+    (folder, store)
+}
+
+/// Loads `x:VERSION`, whose one layer must read back as it came; gives its folder.
+fn version(store: &Store, version: &str, files: Tar) -> PathBuf {
+    let layer = files.file("version", version).done();
+    let archive = layout(&format!("x:{version}"), std::slice::from_ref(&layer)).tar();
+    let loaded = load(store, &archive).unwrap();
+    let (mut blob, mut bytes) = (store.blob(&Digest::of(&layer)).unwrap().0, Vec::new());
+    blob.read_to_end(&mut bytes).unwrap();
+    assert!(bytes == layer);
+    store.layers(&loaded[0].id).unwrap().remove(0)
+}
+
+fn links(layer: &Path, name: &str) -> u64 {
+    fs::symlink_metadata(layer.join(name)).unwrap().nlink()
+}
+
+#[test]
+fn programs_are_shared_and_other_files_where_that_is_asked_for() {
+    let (_folder, store) = store();
+    let files = || {
+        Tar::new()
+            .file("bin/a", program())
+            .file("data", noise(2, 50_000))
+    };
+    let first = version(&store, "1", files());
+    let second = version(&store, "2", files());
+    assert_eq!((links(&second, "bin/a"), links(&second, "data")), (2, 1));
+    store.share_all_files(true);
+    let third = version(&store, "3", files());
+    assert_eq!((links(&third, "bin/a"), links(&third, "data")), (3, 2));
+
+    let kept = store.resolve("x:3", None).unwrap().id;
+    store.prune(true, &[], &|image| image.id == kept).unwrap();
+    assert!(!first.exists() && !second.exists());
+    assert!(fs::read(third.join("bin/a")).unwrap() == program());
+}
+
+#[test]
+fn a_file_that_differs_in_one_byte_is_its_own() {
+    for at in [4, 200_000, program().len() - 1] {
+        let (_folder, store) = store();
+        let files = || Tar::new().file("a", program());
+        // As a card would spoil it: nothing else says that it differs.
+        let path = version(&store, "1", files()).join("a");
+        let old = fs::File::options().write(true).open(path).unwrap();
+        let modified = old.metadata().unwrap().modified().unwrap();
+        old.write_all_at(&[!program()[at]], at as u64).unwrap();
+        old.set_modified(modified).unwrap();
+        let second = version(&store, "2", files());
+        assert!(fs::read(second.join("a")).unwrap() == program(), "at {at}");
+    }
+}
+
+#[test]
+fn a_file_gets_nothing_that_its_archive_does_not_say() {
+    let with = |change: fn(&mut Header)| {
+        let size = program().len() as u64;
+        let mut header = Tar::header(EntryType::Regular, b"a", b"", size, 0o644);
+        change(&mut header);
+        header.set_cksum();
+        Tar::new().raw(&header, &program())
+    };
+    let others = || {
+        [
+            with(|header| header.set_mode(0o4644)),
+            with(|header| header.set_uid(7)),
+            with(|header| header.set_gid(7)),
+            with(|header| header.set_mtime(7)),
+            Tar::new()
+                .pax(&[("SCHILY.xattr.user.note", b"x")])
+                .file("a", program()),
+            Tar::new().file("b", program()).symlink("a", "b"),
+            Tar::new().device(EntryType::Fifo, "a", 0, 0),
+        ]
+    };
+    let before = others().map(|other| [other, with(|_| ())]);
+    let after = others().map(|other| [with(|_| ()), other]);
+    for (case, [first, second]) in before.into_iter().chain(after).enumerate() {
+        let (_folder, store) = store();
+        version(&store, "1", first);
+        assert_eq!(links(&version(&store, "2", second), "a"), 1, "case {case}");
+    }
+}
+
+#[test]
+fn two_files_stay_two_and_a_name_written_twice_harms_no_other_layer() {
+    let (_folder, store) = store();
+    let a = || Tar::new().file("a", program());
+    let first = version(&store, "1", a().hard_link("b", "a"));
+    let second = version(&store, "2", a().file("b", program()));
+    assert_eq!((links(&second, "a"), links(&second, "b")), (3, 1));
+    version(&store, "3", a().file("a", "hostile"));
+    let last = version(
+        &store,
+        "4",
+        Tar::new().file("a", "early").file("a", program()),
+    );
+    for layer in [first, last] {
+        assert!(fs::read(layer.join("a")).unwrap() == program());
+    }
+}
