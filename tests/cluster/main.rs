@@ -7,6 +7,7 @@ mod bare;
 mod beyond;
 mod carried;
 mod crossing;
+mod external;
 mod fetching;
 mod floods;
 mod following;

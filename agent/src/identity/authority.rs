@@ -1,4 +1,5 @@
-//! A cluster's authority: a certificate that signs the nodes', and its key.
+//! A cluster's authority: a certificate that signs the nodes', and its key,
+//! unless only servers outside have that (`external`).
 //!
 //! Rotation: trust the old and the new one, have all certificates issued anew
 //! by the new one, trust the new one only. Who slept through the begin trusts
@@ -16,7 +17,7 @@ use crate::error::{Error, Result};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SerialNumber,
+    PublicKeyData, SerialNumber, SubjectPublicKeyInfo,
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use skep_control::model::{ClusterId, NodeId, NodeRole};
@@ -39,7 +40,8 @@ pub(crate) struct Authority {
     certificate_pem: String,
     key_pem: String,
     der: CertificateDer<'static>,
-    issuer: Issuer<'static, KeyPair>,
+    /// `None`: its key is not here.
+    issuer: Option<Issuer<'static, KeyPair>>,
 }
 
 /// A certificate for a node.
@@ -56,7 +58,10 @@ impl Authority {
     pub(crate) fn create(now: u64) -> Result<Self> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(failure)?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(&[(DnType::CommonName, "swarm-ca")]);
+        // Of the kind that CFSSL writes when it signs this one: names match byte for byte.
+        let name = DnValue::PrintableString("swarm-ca".try_into().map_err(failure)?);
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(serial()?);
@@ -65,7 +70,7 @@ impl Authority {
         Self::load(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// The one that these PEM texts are of.
+    /// The one that these PEM texts are of; the key is empty where it is not here.
     ///
     /// # Errors
     /// When they are no authority's, or do not belong together.
@@ -74,17 +79,13 @@ impl Authority {
             [one] => one.clone(),
             _ => return Err(Error::invalid("not one certificate for the cluster's CA")),
         };
-        let key = KeyPair::from_pem(key_pem)
-            .map_err(|e| Error::invalid(format!("the key of the cluster's CA: {e}")))?;
         if !certificate::is_authority(&der)? {
             return Err(Error::invalid("the certificate is not a CA's"));
         }
-        if certificate::public_key(&der)? != key.subject_public_key_info() {
-            return Err(Error::invalid(
-                "certificate key mismatch: the key is not that of the CA's certificate",
-            ));
-        }
-        let issuer = Issuer::from_ca_cert_der(&der, key).map_err(failure)?;
+        let issuer = match key_pem {
+            "" => None,
+            key_pem => Some(issuer(&der, key_pem)?),
+        };
         Ok(Self {
             certificate_pem: certificate_pem.to_owned(),
             key_pem: key_pem.to_owned(),
@@ -99,6 +100,16 @@ impl Authority {
 
     pub(crate) fn key_pem(&self) -> &str {
         &self.key_pem
+    }
+
+    /// Whether a PEM text begins with its certificate.
+    pub(crate) fn is(&self, pem: &str) -> bool {
+        certificates(pem).is_ok_and(|all| all.first() == Some(&self.der))
+    }
+
+    fn issuer(&self) -> Result<&Issuer<'static, KeyPair>> {
+        let absent = || Error::unavailable("the swarm does not have the key of its CA");
+        self.issuer.as_ref().ok_or_else(absent)
     }
 
     /// What tokens pin.
@@ -122,8 +133,27 @@ impl Authority {
         validity(&mut params, now, LIFE);
         // Whoever reads it has slept, and its clock may have, too.
         params.not_before = rcgen::date_time_ymd(1970, 1, 1);
-        let cross = params.signed_by(next.issuer.key(), &self.issuer);
+        let key = certificate::public_key(&next.der)?;
+        let key = SubjectPublicKeyInfo::from_der(&key).map_err(failure)?;
+        let cross = params.signed_by(&key, self.issuer()?);
         Ok(cross.map_err(failure)?.pem())
+    }
+
+    /// A signing request for its subject and key, DER: for a server to cross it.
+    pub(super) fn request(&self) -> Result<Vec<u8>> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name = subject(&self.der)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let request = params.serialize_request(self.issuer()?.key());
+        Ok(request.map_err(failure)?.der().to_vec())
+    }
+
+    /// Whether another certificate can stand for this one in a chain.
+    pub(super) fn is_crossed_as(&self, other: &CertificateDer<'_>) -> Result<bool> {
+        let (own, other) = (certificate::x509(&self.der)?, certificate::x509(other)?);
+        Ok(other.is_ca()
+            && other.subject().as_raw() == own.subject().as_raw()
+            && other.public_key().raw == own.public_key().raw)
     }
 
     /// Whose key a request asks a certificate for; its holder has signed it.
@@ -144,14 +174,10 @@ impl Authority {
     ) -> Result<Issued> {
         let mut request = read(request)?;
         let node = super::node_id(request.public_key.der_bytes());
-        let unit = match role {
-            NodeRole::Worker => WORKER,
-            NodeRole::Manager => MANAGER,
-        };
         let mut params = CertificateParams::new([node.0.clone()]).map_err(failure)?;
         params.distinguished_name = named(&[
             (DnType::OrganizationName, cluster.as_str()),
-            (DnType::OrganizationalUnitName, unit),
+            (DnType::OrganizationalUnitName, unit(role)),
             (DnType::CommonName, node.as_str()),
         ]);
         params.is_ca = IsCa::ExplicitNoCa;
@@ -164,7 +190,7 @@ impl Authority {
         params.serial_number = Some(serial()?);
         validity(&mut params, now, life.as_secs().min(NODE_LIFE_MAX));
         request.params = params;
-        let certificate = request.signed_by(&self.issuer).map_err(failure)?;
+        let certificate = request.signed_by(self.issuer()?).map_err(failure)?;
         let separator = match self.certificate_pem.ends_with('\n') {
             true => "",
             false => "\n",
@@ -173,6 +199,25 @@ impl Authority {
             node,
             chain_pem: format!("{}{}{separator}", certificate.pem(), self.certificate_pem),
         })
+    }
+}
+
+fn issuer(der: &CertificateDer<'_>, key_pem: &str) -> Result<Issuer<'static, KeyPair>> {
+    let key = KeyPair::from_pem(key_pem)
+        .map_err(|e| Error::invalid(format!("the key of the cluster's CA: {e}")))?;
+    if certificate::public_key(der)? != key.subject_public_key_info() {
+        return Err(Error::invalid(
+            "certificate key mismatch: the key is not that of the CA's certificate",
+        ));
+    }
+    Issuer::from_ca_cert_der(der, key).map_err(failure)
+}
+
+/// The organizational unit that says a role.
+pub(super) fn unit(role: NodeRole) -> &'static str {
+    match role {
+        NodeRole::Worker => WORKER,
+        NodeRole::Manager => MANAGER,
     }
 }
 
@@ -196,7 +241,7 @@ fn subject(der: &CertificateDer<'_>) -> Result<DistinguishedName> {
     Ok(name)
 }
 
-fn read(request: &[u8]) -> Result<CertificateSigningRequestParams> {
+pub(super) fn read(request: &[u8]) -> Result<CertificateSigningRequestParams> {
     if request.len() > REQUEST_MAX {
         return Err(Error::invalid(format!(
             "a signing request of {} bytes is larger than {REQUEST_MAX}",

@@ -96,7 +96,8 @@ pub struct Cluster {
     pub manager_token: String,
     /// The cluster CA's certificate, PEM.
     pub ca_cert_pem: String,
-    /// The cluster CA's key, PEM; never leaves the replicated state.
+    /// The cluster CA's key, PEM; never leaves the replicated state. Empty where only
+    /// external CAs have it.
     pub ca_key_pem: String,
     /// Certificates of the authorities before, PEM, youngest first: trusted
     /// until every node has one of the new authority's.

@@ -62,7 +62,9 @@ pub struct Founding {
 /// Another authority, made by the edge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaRotate {
+    /// PEM. If it is the one of now, only its key comes or goes.
     pub ca_cert_pem: String,
+    /// PEM; empty: only servers outside have it.
     pub ca_key_pem: String,
     /// As in [`Founding`]: both join tokens change with it.
     pub ca_digest: String,
@@ -260,16 +262,18 @@ pub(super) fn rotate_ca(context: &mut Context<'_>, rotate: CaRotate) -> Outcome 
     if rotate.ca_digest.len() != TOKEN_DIGEST_LEN {
         return Err(Refusal::internal("the authority's digest is not one"));
     }
-    let before = std::mem::replace(&mut cluster.ca_cert_pem, rotate.ca_cert_pem);
-    cluster.ca_certs_retiring.insert(0, before);
-    cluster.ca_certs_retiring.truncate(RETIRING_MAX);
-    if !rotate.ca_cross_pem.is_empty() {
-        cluster.ca_crosses_pem.insert(0, rotate.ca_cross_pem);
-        cluster.ca_crosses_pem.truncate(RETIRING_MAX);
-    }
     cluster.ca_key_pem = rotate.ca_key_pem;
-    cluster.worker_token = token(&rotate.ca_digest, context.random);
-    cluster.manager_token = token(&rotate.ca_digest, context.random);
+    if rotate.ca_cert_pem != cluster.ca_cert_pem {
+        let before = std::mem::replace(&mut cluster.ca_cert_pem, rotate.ca_cert_pem);
+        cluster.ca_certs_retiring.insert(0, before);
+        cluster.ca_certs_retiring.truncate(RETIRING_MAX);
+        if !rotate.ca_cross_pem.is_empty() {
+            cluster.ca_crosses_pem.insert(0, rotate.ca_cross_pem);
+            cluster.ca_crosses_pem.truncate(RETIRING_MAX);
+        }
+        cluster.worker_token = token(&rotate.ca_digest, context.random);
+        cluster.manager_token = token(&rotate.ca_digest, context.random);
+    }
     Ok(Accepted {
         changes: vec![Change::PutCluster(Box::new(cluster))],
         answer: Answer::Done,
@@ -324,14 +328,16 @@ fn check(spec: &ClusterSpec) -> Result<(), Refusal> {
         let message = "minimum certificate expiry time is: 1h0m0s";
         return Err(Refusal::invalid(message));
     }
-    if !spec.ca_config.external_cas.is_empty() {
-        // Managers whose certificates ran out while all were off sign themselves
-        // new ones: a server outside would refuse the old ones as proof.
-        let message = "external certificate authorities are not supported: the swarm needs its \
-                       CA's key to come back after its certificates ran out; have your authority \
-                       sign a CA certificate for the swarm, and bring it with \"docker swarm ca \
-                       --rotate --ca-cert FILE --ca-key FILE\"";
-        return Err(Refusal::not_implemented(message));
+    for server in &spec.ca_config.external_cas {
+        let (protocol, url) = (&server.protocol, &server.url);
+        if !protocol.eq_ignore_ascii_case("cfssl") {
+            let message = format!("invalid protocol: {protocol:?}: external CAs speak \"cfssl\"");
+            return Err(Refusal::invalid(message));
+        }
+        if !url.starts_with("https://") {
+            let message = format!("the URL of an external CA begins with https://, not {url:?}");
+            return Err(Refusal::invalid(message));
+        }
     }
     if spec.dispatcher.heartbeat_period < 0 {
         let message = "heartbeat time period cannot be a negative duration";

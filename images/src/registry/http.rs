@@ -12,10 +12,10 @@ use futures_rustls::TlsConnector;
 use hyper::{
     Method, Request, StatusCode, Uri,
     body::{Body, Bytes, Frame, Incoming, SizeHint},
-    header::{HOST, HeaderName, USER_AGENT},
+    header::{CONTENT_TYPE, HOST, HeaderName, USER_AGENT},
     http::{request::Builder, response::Parts},
 };
-use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, pki_types::ServerName};
 use smol::{
     Timer,
     channel::bounded,
@@ -82,15 +82,44 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// Hears how many bytes of a body are on their way; its failure ends the request.
 pub(super) type Sent<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
+/// Says what a connection to `HOST[:PORT]` is sealed with.
+type Seal<'a> = dyn Fn(&str) -> Result<Arc<ClientConfig>> + 'a;
+
 /// Sends a request and waits for the head of its answer, whatever that says.
 pub(super) fn send(asked: Asked, trust: &Trust, sent: &mut Sent<'_>) -> Result<Answer> {
     let name = format!("{} \"{}\"", verb(&asked.method), asked.url);
-    block_on(exchange(asked, trust, sent)).map_err(|e| e.within(name))
+    block_on(exchange(asked, &|host| trust.config(host), sent)).map_err(|e| e.within(name))
 }
 
-async fn exchange(asked: Asked, trust: &Trust, sent: &mut Sent<'_>) -> Result<Answer> {
+/// Sends JSON to a server that is no registry, as a binary has room for one client;
+/// gives the answer's status and body.
+///
+/// # Errors
+/// When no whole answer comes, or one that is too long for a document.
+pub fn post(
+    url: &str,
+    json: &serde_json::Value,
+    tls: Arc<ClientConfig>,
+    patience: Duration,
+) -> Result<(u16, Vec<u8>)> {
+    let asked = Asked {
+        method: Method::POST,
+        url: url
+            .parse()
+            .map_err(|e| Error::invalid(format!("no URL: {e}")))?,
+        headers: vec![(CONTENT_TYPE, "application/json".into())],
+        body: Upload::bytes(json.to_string().into_bytes()),
+        patience,
+    };
+    let (seal, mut sent) = (|_: &str| Ok(tls.clone()), |_| Ok(()));
+    // Not as long as a registry may take for a layer.
+    let answer = block_on(exchange(asked, &seal, &mut sent).or(late(patience)))?;
+    Ok((answer.status().as_u16(), answer.document()?))
+}
+
+async fn exchange(asked: Asked, seal: &Seal<'_>, sent: &mut Sent<'_>) -> Result<Answer> {
     let patience = asked.patience;
-    let stream = connect(&asked.url, trust, patience).await?;
+    let stream = connect(&asked.url, seal, patience).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
         .await
         .map_err(|e| broken(&e))?;
@@ -148,7 +177,7 @@ fn request(asked: Asked) -> Result<Request<Upload>> {
         .map_err(|e| Error::invalid(format!("no request can be made of it: {e}")))
 }
 
-async fn connect(url: &Uri, trust: &Trust, patience: Duration) -> Result<Box<dyn Duplex>> {
+async fn connect(url: &Uri, seal: &Seal<'_>, patience: Duration) -> Result<Box<dyn Duplex>> {
     let is_sealed = url.scheme_str() == Some("https");
     let authority = url.authority().map_or("", |authority| authority.as_str());
     let host = url.host().unwrap_or_default();
@@ -172,7 +201,7 @@ async fn connect(url: &Uri, trust: &Trust, patience: Duration) -> Result<Box<dyn
         }
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| Error::invalid(format!("{host:?} is no name of a host")))?;
-        let connector = TlsConnector::from(trust.config(authority)?);
+        let connector = TlsConnector::from(seal(authority)?);
         let sealed = connector.connect(name, stream);
         let sealed = async { sealed.await.map_err(|e| super::trust::refused(&e)) };
         return Ok(Box::new(sealed.or(late(patience)).await?));

@@ -5,13 +5,12 @@
 
 use super::Swarm;
 use super::about::{About, digests};
-use super::certify::authority;
+use super::certify::managed;
 use crate::error::{Error, Kind, Result};
 use crate::identity::Authority;
 use crate::transport::{Admitted, JoinAnswer, JoinAsk, JoinReply};
 use skep_control::engine::{Answer, Contact, Joined, NodeJoin, Request};
 use std::net::SocketAddr;
-use std::time::Duration;
 
 /// What this manager comes to.
 enum Outcome {
@@ -71,11 +70,9 @@ impl Swarm {
             .await?
         {
             Answer::Joined(joined) => {
-                log::info!(
-                    "node {node} at {addr} gets a certificate as {:?}",
-                    joined.role
-                );
+                let role = joined.role;
                 let admitted = self.sign(*joined, ask, addr).await?;
+                log::info!("node {node} at {addr} gets a certificate as {role:?}");
                 Ok(Outcome::Answered(JoinAnswer::Admitted(Box::new(admitted))))
             }
             Answer::NotAMember => Ok(Outcome::Answered(JoinAnswer::NotAMember)),
@@ -86,18 +83,12 @@ impl Swarm {
     }
 
     async fn sign(&self, joined: Joined, ask: &JoinAsk, addr: SocketAddr) -> Result<Admitted> {
-        let authority = authority(&self.0.spine).await?;
-        let life = u64::try_from(joined.cert_expiry_nanos).unwrap_or(0);
-        let issued = authority.issue(
-            &ask.request,
-            joined.role,
-            &joined.cluster,
-            self.clock().now(),
-            Duration::from_nanos(life),
-        )?;
+        let cluster = managed(&self.0.spine).await?.cluster;
+        let (role, life) = (joined.role, joined.cert_expiry_nanos);
+        let chain_pem = self.issue(&cluster, &ask.request, role, life).await?;
         Ok(Admitted {
             cluster: joined.cluster,
-            chain_pem: issued.chain_pem,
+            chain_pem,
             ca_certs_pem: joined.ca_certs_pem,
             managers: joined.managers,
             addr,

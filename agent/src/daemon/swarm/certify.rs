@@ -9,7 +9,7 @@
 use super::about::{About, digests};
 use super::{Swarm, lock};
 use crate::error::{Error, Result};
-use crate::identity::{Authority, Certificate, Clock, Membership, certificates, digest};
+use crate::identity::{Certificate, Clock, Membership, certificates, digest};
 use crate::transport::{Admitted, JoinAnswer, JoinAsk};
 use skep_control::engine::Input;
 use skep_control::model::{Availability, Cluster, NodeRole, TlsDescription};
@@ -62,14 +62,10 @@ pub(super) async fn tables(spine: &Spine) -> Option<Tables> {
         .await
 }
 
-/// The one who signs now.
-///
-/// # Errors
-/// When this node's tables have none.
-pub(super) async fn authority(spine: &Spine) -> Result<Authority> {
+/// The same for who cannot do without.
+pub(super) async fn managed(spine: &Spine) -> Result<Tables> {
     let tables = tables(spine).await;
-    let tables = tables.ok_or_else(|| Error::unavailable("this node manages no swarm"))?;
-    Authority::load(&tables.cluster.ca_cert_pem, &tables.cluster.ca_key_pem)
+    tables.ok_or_else(|| Error::unavailable("this node manages no swarm"))
 }
 
 impl Swarm {
@@ -264,28 +260,36 @@ impl Swarm {
 
     /// Gives this manager of a new cluster its first certificate.
     pub(super) async fn certify_itself(&self, addr: SocketAddr) -> Result<()> {
-        let member = self.issue_own(addr).await?;
+        let member = match (self.issue_own(addr).await, self.member()) {
+            // A survivor does not wait for a server outside: it has one.
+            (Err(error), Some(member)) => {
+                log::warn!("{error}: this node keeps its certificate");
+                let managers = managed(&self.0.spine).await?.managers;
+                Membership {
+                    addr,
+                    managers,
+                    ..member
+                }
+            }
+            (issued, _) => issued?,
+        };
         let _turn = self.0.turn.lock().await;
         self.take(member).await
     }
 
     /// Issues this manager's certificate from its own tables.
     async fn issue_own(&self, addr: SocketAddr) -> Result<Membership> {
-        let tables = tables(&self.0.spine).await;
-        let tables = tables.ok_or_else(|| Error::unavailable("this node manages no swarm"))?;
-        let cluster = tables.cluster;
-        let authority = Authority::load(&cluster.ca_cert_pem, &cluster.ca_key_pem)?;
+        let tables = managed(&self.0.spine).await?;
+        let (cluster, role) = (tables.cluster, NodeRole::Manager);
         let request = lock(&self.0.identity).key()?.request()?;
-        let life = u64::try_from(cluster.spec.ca_config.node_cert_expiry).unwrap_or(0);
-        let issued = authority.issue(
-            &request,
-            NodeRole::Manager,
-            &cluster.id,
-            self.clock().now(),
-            Duration::from_nanos(life),
-        )?;
+        let life = cluster.spec.ca_config.node_cert_expiry;
+        // With the key at hand, no server outside keeps managers from meeting.
+        let chain_pem = match cluster.ca_key_pem.is_empty() {
+            true => self.issue(&cluster, &request, role, life).await?,
+            false => self.issue_here(&cluster, &request, role, life)?,
+        };
         Ok(Membership {
-            chain_pem: issued.chain_pem,
+            chain_pem,
             ca_certs_pem: cluster.ca_certs_pem(),
             ca_crosses_pem: cluster.ca_crosses_pem,
             cluster: cluster.id,

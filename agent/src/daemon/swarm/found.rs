@@ -6,7 +6,7 @@
 use super::autolock::not_a_manager;
 use super::place::Place;
 use super::{Swarm, already, lock};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::identity::Authority;
 use skep_control::engine::{Answer, Founding, Input, Request, SwarmInit};
 use skep_control::model::CaConfig;
@@ -29,7 +29,7 @@ impl Swarm {
         }
         let member = self.member();
         if member.is_none() {
-            init.founding = self.founding(&init.spec.ca_config)?;
+            init.founding = self.founding(&mut init.spec.ca_config)?;
             // Before anything is agreed upon: a port that is taken refuses it.
             self.open(place.listen, None)?;
         } else if !init.force_new_cluster {
@@ -49,11 +49,19 @@ impl Swarm {
         Ok(answer)
     }
 
-    /// What a new cluster is made of.
-    fn founding(&self, wish: &CaConfig) -> Result<Founding> {
-        let authority = match wish.signing_ca_cert.as_str() {
-            "" => Authority::create(self.clock().now())?,
-            certificate => Authority::load(certificate, &wish.signing_ca_key)?,
+    /// What a new cluster is made of. Its key does not stay in the spec.
+    fn founding(&self, wish: &mut CaConfig) -> Result<Founding> {
+        let certificate = std::mem::take(&mut wish.signing_ca_cert);
+        let key = std::mem::take(&mut wish.signing_ca_key);
+        let authority = match (certificate.as_str(), key.as_str()) {
+            ("", _) => Authority::create(self.clock().now())?,
+            (_, "") => {
+                return Err(Error::invalid(
+                    "a swarm begins with the key of its CA: go over to one without it by \
+                     \"docker swarm ca --rotate --ca-cert FILE --external-ca …\"",
+                ));
+            }
+            _ => Authority::load(&certificate, &key)?,
         };
         Ok(Founding {
             node: lock(&self.0.identity).node.clone(),

@@ -11,7 +11,7 @@
 //!   found    `swarm init`             join     `swarm join`
 //!   admit    a manager's answer       certify  certificates of its own
 //!   watch    addresses that change    leave    and how a leader stops
-//!   dial     streams to others' APIs
+//!   dial     streams to others' APIs  sign     by the swarm's key, or by servers outside
 //!   frames   between containers, where they go in datagrams
 //!   rotate   another root certificate    facts   what `info` says, who is where
 //!   removed  how a node hears that it is out
@@ -35,6 +35,7 @@ mod place;
 mod port;
 mod removed;
 mod rotate;
+mod sign;
 mod watch;
 
 pub(super) use rotate::tls;

@@ -8,13 +8,16 @@
 
 use super::super::devices;
 use super::certify::{Tables, tables};
+use super::sign::authority;
 use super::{Swarm, lock};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::identity::{Authority, TlsInfo};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_control::engine::{Answer, CaRotate, Input, Request};
-use skep_control::model::{CaConfig, DEVICES_LABEL, NodeDescription, TlsDescription};
+use skep_control::model::{
+    CaConfig, Cluster, DEVICES_LABEL, ExternalCa, NodeDescription, NodeRole, TlsDescription,
+};
 
 impl Swarm {
     /// `swarm update`, and the rotation that its spec may ask for.
@@ -39,34 +42,80 @@ impl Swarm {
     async fn next_authority(&self, wish: &mut CaConfig) -> Result<Option<CaRotate>> {
         let certificate = std::mem::take(&mut wish.signing_ca_cert);
         let key = std::mem::take(&mut wish.signing_ca_key);
-        if !wish.external_cas.is_empty() {
-            // It comes without a key. The request is refused, and says why.
+        let Some(Tables { mut cluster, .. }) = tables(&self.0.spine).await else {
             return Ok(None);
+        };
+        for server in &mut wish.external_cas {
+            // It is not to be asked for the next authority.
+            if server.ca_cert.is_empty() {
+                server.ca_cert.clone_from(&cluster.ca_cert_pem);
+            }
         }
-        let Some(Tables { cluster, .. }) = tables(&self.0.spine).await else {
-            return Ok(None);
+        let before = std::mem::replace(&mut cluster.spec.ca_config, wish.clone());
+        let next = match certificate.as_str() {
+            "" if wish.force_rotate != before.force_rotate => {
+                Authority::create(self.clock().now())?
+            }
+            "" if wish.external_cas == before.external_cas => return Ok(None),
+            "" => return self.check_signer(&cluster).await.map(|()| None),
+            named => Authority::load(named, &key)?,
         };
-        let is_named = !certificate.is_empty() && certificate.trim() != cluster.ca_cert_pem.trim();
-        let is_forced = wish.force_rotate != cluster.spec.ca_config.force_rotate;
-        let now = self.clock().now();
-        let next = match (is_named, is_forced) {
-            (true, _) => Authority::load(&certificate, &key)?,
-            (false, true) => Authority::create(now)?,
-            (false, false) => return Ok(None),
+        let mut after = Cluster {
+            ca_key_pem: next.key_pem().to_owned(),
+            ..cluster.clone()
         };
-        let cross = Authority::load(&cluster.ca_cert_pem, &cluster.ca_key_pem)
-            .and_then(|old| old.cross(&next, now));
+        let (is_same, ca_digest) = (next.is(&cluster.ca_cert_pem), next.digest());
+        if !is_same {
+            next.certificate_pem().clone_into(&mut after.ca_cert_pem);
+        }
+        self.check_signer(&after).await?;
+        let cross = match is_same {
+            // Only its key comes or goes.
+            true => Ok(String::new()),
+            false => self.cross(&cluster, &before.external_cas, next).await,
+        };
         // An authority that cannot sign must be replaceable, too.
         let ca_cross_pem = cross.unwrap_or_else(|error| {
             log::warn!("{error}: nodes that are away now have to join again");
             String::new()
         });
         Ok(Some(CaRotate {
-            ca_cert_pem: next.certificate_pem().to_owned(),
-            ca_key_pem: next.key_pem().to_owned(),
-            ca_digest: next.digest(),
+            ca_cert_pem: after.ca_cert_pem,
+            ca_key_pem: after.ca_key_pem,
+            ca_digest,
             ca_cross_pem,
         }))
+    }
+
+    /// Refuses to depend on servers outside unless one signs a good certificate now.
+    async fn check_signer(&self, cluster: &Cluster) -> Result<()> {
+        if !cluster.ca_key_pem.is_empty() {
+            return Ok(());
+        }
+        let request = lock(&self.0.identity).key()?.request()?;
+        let life = cluster.spec.ca_config.node_cert_expiry;
+        let issued = self.issue(cluster, &request, NodeRole::Manager, life).await;
+        issued.map(drop).map_err(|error| {
+            Error::invalid(format!(
+                "there must be at least one valid, reachable external CA for the CA certificate: {error}"
+            ))
+        })
+    }
+
+    /// The next authority as the one of now signs it, by its key or by its servers.
+    async fn cross(
+        &self,
+        cluster: &Cluster,
+        named: &[ExternalCa],
+        next: Authority,
+    ) -> Result<String> {
+        let old = authority(cluster)?;
+        match self.external(&old, named)? {
+            Some(external) if old.key_pem().is_empty() => {
+                crate::threads::unblock(move || external.cross(&next)).await
+            }
+            _ => old.cross(&next, self.clock().now()),
+        }
     }
 
     /// Goes on with a rotation. Returns whether one is under way.

@@ -392,20 +392,27 @@ fn tokens_rotate_one_by_one() {
 }
 
 #[test]
-fn who_asks_for_an_authority_outside_hears_what_to_do_instead() {
+fn an_authority_outside_speaks_cfssl_over_tls() {
     let mut node = Node::swarm();
     let cluster = node.engine.view().cluster().unwrap().clone();
-    let mut spec = cluster.spec;
-    spec.ca_config.external_cas.push(ExternalCa::default());
-    let (status, message) = refused(node.ask(Request::SwarmUpdate {
-        version: cluster.meta.version.index,
-        spec: Box::new(spec),
-        rotate_worker_token: false,
-        rotate_manager_token: false,
-        rotate_manager_unlock_key: false,
-    }));
-    assert_eq!(status, 501);
-    assert!(message.contains("swarm ca --rotate --ca-cert FILE --ca-key FILE"));
+    let mut name = |protocol: &str, url: &str| {
+        let mut spec = cluster.spec.clone();
+        spec.ca_config.external_cas.push(ExternalCa {
+            protocol: protocol.into(),
+            url: url.into(),
+            ..ExternalCa::default()
+        });
+        node.ask(Request::SwarmUpdate {
+            version: cluster.meta.version.index,
+            spec: Box::new(spec),
+            rotate_worker_token: false,
+            rotate_manager_token: false,
+            rotate_manager_unlock_key: false,
+        })
+    };
+    assert_eq!(refused(name("acme", "https://ca")).0, 400);
+    assert_eq!(refused(name("cfssl", "http://ca")).0, 400);
+    name("cfssl", "https://ca").unwrap();
 }
 
 /// Each rotation adds what the authority before it signed; the end of the last

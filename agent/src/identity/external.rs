@@ -1,0 +1,204 @@
+//! Servers that sign for a cluster's authority, by CFSSL's protocol (its
+//! `doc/api/endpoint_sign.txt`): Swarm's `--external-ca`.
+//!
+//! As in Swarm, a server proves itself with a certificate of the authority that it
+//! signs for, and a manager with its own. Calls block.
+//!
+//! **Invariant:** a node gets only what says its key, role and cluster, and what
+//! other nodes will accept in both directions: a wrong profile locks nobody out.
+
+use super::authority::{Issued, read, unit};
+use super::certificate::{self, Certificate, certificates};
+use super::{Authority, Clock, Membership, NodeKey};
+use crate::error::{Error, Result};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{ClientConfig, RootCertStore};
+use serde_json::{Value, json};
+use skep_control::model::{ClusterId, ExternalCa, NodeRole};
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// For one server to answer: several silent ones fit into the time of a join.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The profile with which a server signs another authority: Swarm's name for it.
+const CROSS_PROFILE: &str = "CA";
+/// Seconds from a certificate's begin to its end, at least: the first hour counts as
+/// past, and one is Swarm's least.
+const LIFE_MIN: u64 = certificate::BACKDATE + 3600;
+
+/// The servers of one authority.
+pub(crate) struct External {
+    /// Asked in this order.
+    urls: Vec<String>,
+    root_pem: String,
+    roots: Arc<RootCertStore>,
+    tls: Arc<ClientConfig>,
+    clock: Arc<Clock>,
+}
+
+impl External {
+    /// Those of `all` that sign for the authority, if any do; one that names none does.
+    /// `member` and `key` are the asker's, who has no certificate if its card lost it.
+    pub(crate) fn of(
+        authority: &Authority,
+        all: &[ExternalCa],
+        member: Option<&Membership>,
+        key: &NodeKey,
+        clock: Arc<Clock>,
+    ) -> Result<Option<Self>> {
+        let signs =
+            |server: &&ExternalCa| server.ca_cert.is_empty() || authority.is(&server.ca_cert);
+        let urls: Vec<String> = all.iter().filter(signs).map(|of| of.url.clone()).collect();
+        if urls.is_empty() {
+            return Ok(None);
+        }
+        let root_pem = authority.certificate_pem().to_owned();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates(&root_pem)?);
+        let roots = Arc::new(roots);
+        let tls = ClientConfig::builder_with_details(default_provider().into(), clock.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(failure)?
+            .with_root_certificates(roots.clone());
+        let tls = match member {
+            Some(member) => tls
+                .with_client_auth_cert(certificates(&member.chain_pem)?, key.private())
+                .map_err(failure)?,
+            None => tls.with_no_client_auth(),
+        };
+        Ok(Some(Self {
+            urls,
+            root_pem,
+            roots,
+            tls: Arc::new(tls),
+            clock,
+        }))
+    }
+
+    /// As [`Authority::issue`], for as long as the server's profile says.
+    ///
+    /// # Errors
+    /// `Unavailable`, with each server's reason, when none gives a good one.
+    pub(crate) fn issue(
+        &self,
+        request: &[u8],
+        role: NodeRole,
+        cluster: &ClusterId,
+    ) -> Result<Issued> {
+        // A server may copy these from a request, and a node would be more than itself.
+        let wishes = read(request)?.params;
+        if !wishes.subject_alt_names.is_empty() || matches!(wishes.is_ca, rcgen::IsCa::Ca(_)) {
+            return Err(Error::invalid(
+                "bad signing request: it asks for names or powers",
+            ));
+        }
+        let node = Authority::asker(request)?;
+        let asked = json!({
+            "certificate_request": pem("CERTIFICATE REQUEST", request),
+            "subject": {"CN": node, "names": [{"O": cluster, "OU": unit(role)}]},
+            "hosts": [node],
+        });
+        let leaf = self.sign(&asked, &|der| {
+            let told = Certificate::parse(der)?;
+            if (&told.node, told.role, &told.cluster) != (&node, role, cluster) {
+                return Err(failure("it signed another subject than it was asked to"));
+            }
+            self.check(der, &told)
+        })?;
+        let chain_pem = format!("{leaf}{}\n", self.root_pem.trim_end());
+        Ok(Issued { node, chain_pem })
+    }
+
+    /// As [`Authority::cross`], for a next one whose key is here.
+    pub(crate) fn cross(&self, next: &Authority) -> Result<String> {
+        let asked = json!({
+            "certificate_request": pem("CERTIFICATE REQUEST", &next.request()?),
+            "profile": CROSS_PROFILE,
+        });
+        self.sign(&asked, &|der| match next.is_crossed_as(der)? {
+            true => Ok(()),
+            false => Err(failure(format_args!(
+                "its profile {CROSS_PROFILE:?} made no CA of the new root's subject and key"
+            ))),
+        })
+    }
+
+    /// What the first server signs that `check` finds good, PEM.
+    fn sign(
+        &self,
+        asked: &Value,
+        check: &dyn Fn(&CertificateDer<'_>) -> Result<()>,
+    ) -> Result<String> {
+        let mut reasons = Vec::new();
+        for url in &self.urls {
+            match self
+                .ask(url, asked)
+                .and_then(|der| check(&der).map(|()| der))
+            {
+                Ok(der) => return Ok(pem("CERTIFICATE", &der)),
+                Err(error) => reasons.push(format!("external CA {url}: {error}")),
+            }
+        }
+        Err(Error::unavailable(reasons.join("; ")))
+    }
+
+    fn ask(&self, url: &str, asked: &Value) -> Result<CertificateDer<'static>> {
+        let (status, body) = skep_images::registry::post(url, asked, self.tls.clone(), PATIENCE)?;
+        let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let text = |path: &str| answer.pointer(path).and_then(Value::as_str);
+        let Some(signed) = text("/result/certificate") else {
+            let why = text("/errors/0/message").unwrap_or("CFSSL signs at /api/v1/cfssl/sign");
+            return Err(failure(format_args!(
+                "no certificate, status {status}: {why:.200}"
+            )));
+        };
+        Ok(certificates(signed)?.swap_remove(0))
+    }
+
+    /// Judges a node's certificate as its peers will.
+    fn check(&self, der: &CertificateDer<'_>, told: &Certificate) -> Result<()> {
+        if told.not_after.saturating_sub(told.not_before) < LIFE_MIN {
+            return Err(failure("its profile's \"expiry\" has to be 2h at least"));
+        }
+        let now = self.clock.now().max(told.signed_at());
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
+        let name = ServerName::try_from(told.node.as_str()).map_err(failure)?;
+        let provider = self.tls.crypto_provider();
+        let servers =
+            WebPkiServerVerifier::builder_with_provider(self.roots.clone(), provider.clone());
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider.clone());
+        let (servers, clients) = (
+            servers.build().map_err(failure)?,
+            clients.build().map_err(failure)?,
+        );
+        let verified = servers.verify_server_cert(der, &[], &name, &[], now);
+        let verified = verified.and_then(|_| clients.verify_client_cert(der, &[], now));
+        verified.map(drop).map_err(|e| {
+            failure(format_args!(
+                "nodes would refuse what it signs ({e}): it has to sign with the swarm's root \
+                 itself, for \"server auth\" and \"client auth\""
+            ))
+        })
+    }
+}
+
+/// RFC 7468: 48 bytes make a line.
+fn pem(label: &str, der: &[u8]) -> String {
+    let lines: String = der
+        .chunks(48)
+        .map(|line| STANDARD.encode(line) + "\n")
+        .collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+}
+
+fn failure(why: impl Display) -> Error {
+    Error::unavailable(why.to_string())
+}

@@ -1,0 +1,128 @@
+//! An authority whose key no board has: a real CFSSL signs for the swarm.
+
+use crate::crossing::has_new_root;
+use skep_tests::{Beside, Board, Cluster, root, run_for, until};
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+/// Packages are fetched.
+const PATIENCE: Duration = Duration::from_secs(300);
+/// Ports of a server that signs well, of one that signs for servers only, and of none.
+const PORTS: [u16; 3] = [8888, 8889, 8890];
+const USAGES: [&str; 3] = ["digital signature", "server auth", "client auth"];
+
+/// Brings CFSSL, an authority and a server's certificate of it to a board.
+fn prepare(office: &Board, swarms_root: &str) {
+    // Debian 12's is older than Ed25519.
+    let script = r#"
+        SUITE=trixie "$0/cross/debian" "$(dpkg --print-architecture)" golang-cfssl >all.tar
+        tar -xf all.tar ./usr/bin/cfssl && rm all.tar
+        new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900"
+        $new -keyout ca.key -out ca.pem -subj /CN=office
+        $new -keyout tls.key -out tls.pem -subj /CN=cfssl -CA ca.pem -CAkey ca.key \
+            -addext "subjectAltName=IP:$1" -addext basicConstraints=CA:FALSE
+        { cat ca.pem; echo "$2"; } >clients.pem"#;
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).arg(root());
+    command.args([&office.address().to_string(), swarms_root]);
+    run_for(PATIENCE, command.current_dir(office.folder())).ok();
+}
+
+fn serve(office: &Board, port: u16, usages: &[&str]) -> Beside {
+    let config = serde_json::json!({"signing": {
+        "default": {"expiry": "720h", "usages": usages},
+        "profiles": {"CA": {"expiry": "8760h", "usages": ["cert sign"], "ca_constraint": {"is_ca": true}}},
+    }});
+    let folder = office.folder();
+    fs::write(folder.join(format!("{port}.json")), config.to_string()).expect("it can be written");
+    let script = format!(
+        "cd {} && exec usr/bin/cfssl serve -address 0.0.0.0 -port {port} -config {port}.json \
+         -ca ca.pem -ca-key ca.key -tls-cert tls.pem -tls-key tls.key -mutual-tls-ca clients.pem",
+        folder.display()
+    );
+    let server = office.program(&["sh", "-c", &script]);
+    until("CFSSL listens", || {
+        let words = ["ss", "-Hltn", &format!("sport = :{port}")];
+        (!office.run(&words).out.is_empty()).then_some(())
+    });
+    server
+}
+
+/// What names a server to a swarm.
+fn flag(office: &Board, port: u16) -> String {
+    let url = format!("https://{}:{port}/api/v1/cfssl/sign", office.address());
+    format!("--external-ca=protocol=cfssl,url={url}")
+}
+
+#[test]
+fn a_server_outside_signs_for_a_swarm_and_hands_it_back() {
+    let mut cluster = Cluster::apart(3);
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    let office = Board::prepare(cluster[0].lan(), "office");
+    let trusted = |cluster: &Cluster| cluster[0].docker(&["swarm", "ca"]).ok().to_owned();
+    let first = trusted(&cluster);
+    prepare(&office, &first);
+    let server = serve(&office, PORTS[0], &USAGES);
+    let _wrong = serve(&office, PORTS[1], &USAGES[..2]);
+    let [good, wrong, absent] = PORTS.map(|port| flag(&office, port));
+    let certificate = office.folder().join("ca.pem").display().to_string();
+    let rotate = ["swarm", "ca", "--rotate", "-q", "--ca-cert", &certificate];
+    let to = |servers: &[&str]| cluster[0].docker(&[&rotate, servers].concat());
+
+    to(&[&absent]).refuses("onnection refused");
+    to(&[&wrong]).refuses("\"client auth\"");
+    to(&[&good.replace("/sign", "/sing")]).refuses("signs at /api/v1/cfssl/sign");
+    assert_eq!(trusted(&cluster), first, "nothing was begun");
+
+    to(&[&absent, &wrong, &good]).ok();
+    let theirs = fs::read_to_string(&certificate).expect("it was made");
+    assert_eq!(trusted(&cluster), theirs.trim());
+    cluster.join(2, "worker").ok();
+    has_new_root(&cluster, &[0, 1, 2]);
+    let update = |server: &str| cluster[1].skep(&["swarm", "update", server]);
+    update(&absent).refuses("at least one valid, reachable external CA");
+    update(&good).ok();
+
+    // Without the server all goes on that needs no new certificate.
+    drop(server);
+    cluster[0]
+        .docker(&["swarm", "update", "--task-history-limit", "2"])
+        .ok();
+    cluster[0]
+        .docker(&["swarm", "init", "--force-new-cluster"])
+        .ok();
+    let _server = serve(&office, PORTS[0], &USAGES);
+
+    // Who sleeps through the way back believes the next root, as the server signed it.
+    cluster[2].stop_agent();
+    cluster[0].skep(&["swarm", "ca", "--rotate", "-d"]).ok();
+    has_new_root(&cluster, &[0, 1]);
+    cluster[2].start_agent();
+    has_new_root(&cluster, &[0, 1, 2]);
+}
+
+#[test]
+fn a_swarm_gives_up_its_key_and_outlives_the_server() {
+    let cluster = Cluster::of(1, 1);
+    let (manager, office) = (&cluster[0], Board::prepare(cluster[0].lan(), "office"));
+    prepare(&office, "");
+    let server = serve(&office, PORTS[0], &USAGES);
+    let [certificate, key] =
+        ["ca.pem", "ca.key"].map(|name| office.folder().join(name).display().to_string());
+    let rotate = ["swarm", "ca", "--rotate", "-q", "--ca-cert", &certificate];
+    manager
+        .docker(&[&rotate[..], &["--ca-key", &key]].concat())
+        .ok();
+    let token = cluster.token("worker");
+    let [good, _, absent] = PORTS.map(|port| flag(&office, port));
+    manager.docker(&[&rotate[..], &[&good]].concat()).ok();
+    assert_eq!(cluster.token("worker"), token, "the root is the same");
+    let told = manager.docker(&["swarm", "update", &absent]);
+    told.refuses("at least one valid, reachable external CA");
+
+    drop(server);
+    manager.docker(&["swarm", "ca", "--rotate", "-q"]).ok();
+    has_new_root(&cluster, &[0, 1]);
+}
