@@ -97,9 +97,10 @@ fn a_chain_that_is_long_or_has_a_middle_that_is_no_authority_is_refused() {
         let made = |is_ca: IsCa| {
             let mut params = CertificateParams::default();
             params.distinguished_name = rcgen::DistinguishedName::new();
-            params
-                .distinguished_name
-                .push(DnType::CommonName, "swarm-ca");
+            params.distinguished_name.push(
+                DnType::CommonName,
+                rcgen::DnValue::PrintableString("swarm-ca".try_into().expect("is printable")),
+            );
             params.is_ca = is_ca;
             let key = |of: &Authority| KeyPair::from_pem(of.key_pem()).expect("a key");
             let issuer = Issuer::from_ca_cert_pem(old.certificate_pem(), key(&old));
