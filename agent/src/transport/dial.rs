@@ -195,6 +195,10 @@ pub(super) async fn open(shared: &Arc<Shared>, to: &Contact, kind: Kind) -> Resu
 
 /// The connection to a node; waits for one attempt to make it.
 pub(super) async fn reach(shared: &Arc<Shared>, slot: &Arc<Slot>) -> Option<Arc<Link>> {
+    if let Some(link) = slot.link().filter(|link| link.rests()) {
+        // One that the peer has forgotten ends by this, and not under who needs it.
+        link.is_alive(limits::ALIVE).await;
+    }
     let waiting = {
         let mut state = slot.state();
         if let Some(link) = &state.link

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-// Time. Nothing here is sent to keep a connection alive: probes flow anyway.
+// Time.
 
 /// A connection on which nothing was said for so long ends by itself; both
-/// sides must be silent. Each node's probes go round a cluster of some eight
-/// hundred meanwhile: a handshake has fifty times the bytes of a probe, and a
-/// connection that rests costs some sixteen kilobytes of memory. Were only so
-/// many kept open, most probes in a larger cluster would wait for a handshake,
-/// as they go to all nodes by turns. Who is gone is noticed by [`SILENCE`], not
-/// by this.
+/// sides must be silent. Probes keep those to a node's neighbours: a handshake has
+/// fifty times the bytes of a probe, and a connection that rests costs some sixteen
+/// kilobytes of memory. Who is gone is noticed by [`SILENCE`], not by this.
 pub(super) const IDLE: Duration = Duration::from_secs(600);
 /// A peer that leaves what was sent to it without a sign of life for so long
 /// is gone.
 pub(super) const SILENCE: Duration = Duration::from_secs(8);
 /// How often that is looked at.
 pub(super) const WATCH: Duration = Duration::from_secs(2);
+/// After so many looks without a packet, half a minute, a connection rests: a sign of
+/// life is asked for before a stream is opened on it, and while one is open.
+pub(super) const REST_LOOKS: u32 = 15;
 /// A handshake, from the first packet to the peer's consent.
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(3);
 /// Before a network has been measured, the round trip is taken to be this: a

@@ -114,9 +114,12 @@ pub(super) struct Link {
 }
 
 /// Signs of life, as seen by the watch.
+#[derive(Default)]
 pub(super) struct Pulse {
     pub(super) received: u64,
     pub(super) sent: u64,
+    /// Looks since anything was received.
+    pub(super) quiet: u32,
     /// Since when something sent has no answer.
     pub(super) waiting_since: Option<Instant>,
 }
@@ -151,11 +154,7 @@ impl Link {
             large_in: Semaphore::new(1),
             large_out: Arc::new(Semaphore::new(limits::LARGE_AT_ONCE)),
             superseded: OnceCell::new(),
-            pulse: Mutex::new(Pulse {
-                received: 0,
-                sent: 0,
-                waiting_since: None,
-            }),
+            pulse: Mutex::default(),
             width: Mutex::default(),
         })
     }
@@ -203,8 +202,13 @@ impl Link {
         old.is_alive(limits::ALIVE).await
     }
 
+    /// Nothing was heard for long: the other end may have lost its power meanwhile.
+    pub(super) fn rests(&self) -> bool {
+        super::lock(&self.pulse).quiet >= limits::REST_LOOKS
+    }
+
     /// Asks the other end for a sign of life.
-    async fn is_alive(&self, patience: Duration) -> bool {
+    pub(super) async fn is_alive(&self, patience: Duration) -> bool {
         let asked = async {
             let mut stream = open_lane(self, Lane::Gossip).await?;
             let _ = stream.finish();

@@ -22,8 +22,8 @@
 //! endpoint is bound to is gone, it binds anew. One that is nowhere to be
 //! reached any more is looked for on the local link.
 //!
-//! A large cluster pays for silence with handshakes: a connection that nobody
-//! used for [`limits::IDLE`] is gone, and the next probe makes another.
+//! A connection that nobody used for [`limits::IDLE`] is gone, and the next message
+//! makes another: in a large cluster only those to gossip's neighbours last.
 //!
 //! Does not know: what messages mean, who should be a member, Docker.
 

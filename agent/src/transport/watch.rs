@@ -14,6 +14,7 @@ use super::{Shared, limits, lock, socket, width};
 use smol::Timer;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Looks until the transport is gone.
@@ -29,6 +30,10 @@ pub(super) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
             look(&link);
             if link.has_moved() {
                 shared.frames.cut(|node, _| *node == link.node);
+            }
+            // Who follows a quiet log must not lose it with a connection that ends idle.
+            if link.rests() && link.streams.load(Ordering::Relaxed) > 0 {
+                crate::threads::spawn(async move { link.is_alive(limits::ALIVE).await }).detach();
             }
         }
         if !bound.ip().is_unspecified() && is_gone(bound) {
@@ -56,8 +61,9 @@ impl Pulse {
     /// Takes in what was received and what was sent that wants an answer, both
     /// counted since the start; since when an answer is missing.
     fn look(&mut self, received: u64, sent: u64, now: Instant) -> Option<Instant> {
+        self.quiet = self.quiet.saturating_add(1);
         if received != self.received {
-            self.waiting_since = None;
+            (self.quiet, self.waiting_since) = (0, None);
         } else if sent != self.sent {
             self.waiting_since.get_or_insert(now);
         }
@@ -96,11 +102,7 @@ mod tests {
     fn only_who_owes_an_answer_is_silent() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut pulse = Pulse {
-            received: 0,
-            sent: 0,
-            waiting_since: None,
-        };
+        let mut pulse = Pulse::default();
         // Idle for long.
         assert_eq!(pulse.look(5, 5, at(0)), None);
         assert_eq!(pulse.look(5, 5, at(60)), None);

@@ -241,22 +241,51 @@ fn a_peer_that_falls_silent_is_noticed() {
     });
 }
 
+/// One that stays, and its peer after a power cut of which it knows nothing.
+async fn restarted_unnoticed() -> (Node, Node) {
+    let authority = authority();
+    let stays = Node::new(&authority, NodeRole::Manager);
+    let key = key();
+    let before = Node::with(&authority, NodeRole::Worker, &key);
+    let to = before.contact();
+    meet(&stays, &before).await;
+    Timer::after(limits::AT_ONCE).await;
+    // The second time the real socket is let go.
+    before.deafen();
+    before.deafen();
+    let member = membership(&authority, &key, NodeRole::Worker, NOW);
+    until(|| std::net::UdpSocket::bind(to.addr).is_ok()).await;
+    (stays, start_at(to.addr, &key, || NOW, Some(&member)))
+}
+
+/// As if nothing had come for long.
+async fn rest(link: &Link) {
+    until(|| lock(&link.pulse).quiet > 0).await;
+    lock(&link.pulse).quiet = limits::REST_LOOKS;
+}
+
+#[test]
+fn a_stream_begins_on_a_connection_that_lives_and_keeps_it_alive() {
+    smol::future::block_on(async {
+        let (stays, after) = restarted_unnoticed().await;
+        if let Some(forgotten) = stays.link_to(&after) {
+            rest(&forgotten).await;
+        }
+        let opened = within(stays.transport.open(&after.contact(), Kind::Api)).await;
+        let _ours = opened.expect("opens");
+        after.connected().await;
+        let _theirs = after.next().await;
+        let link = stays.link_to(&after).expect("is connected");
+        rest(&link).await;
+        until(|| !link.rests()).await;
+    });
+}
+
 #[test]
 fn a_restart_at_the_same_address_is_known_with_the_first_packet() {
     smol::future::block_on(async {
-        let authority = authority();
-        let stays = Node::new(&authority, NodeRole::Manager);
-        let key = key();
-        let before = Node::with(&authority, NodeRole::Worker, &key);
-        let to = before.contact();
-        meet(&stays, &before).await;
-        Timer::after(limits::AT_ONCE).await;
-        // The second time the real socket is let go.
-        before.deafen();
-        before.deafen();
-        let member = membership(&authority, &key, NodeRole::Worker, NOW);
-        until(|| std::net::UdpSocket::bind(to.addr).is_ok()).await;
-        let after = start_at(to.addr, &key, || NOW, Some(&member));
+        let (stays, after) = restarted_unnoticed().await;
+        let to = after.contact();
         let start = std::time::Instant::now();
         stays.transport.datagram(&to, b"probe".to_vec());
         assert_eq!(stays.disconnected().await, to.node);
