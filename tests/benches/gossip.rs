@@ -15,26 +15,37 @@ const OVERHEAD: usize = 60;
 const WAY_MS: u64 = 2;
 /// All know each other by then, and have nothing new to say.
 const SETTLED_MS: u64 = 120_000;
-const IDLE_SECONDS: u64 = 60;
+/// As long as a connection lasts that nobody uses.
+const IDLE_SECONDS: u64 = 600;
 
 pub(crate) fn measure(report: &mut Report) {
     for count in [5, 50, 500] {
         let what = format!("gossip while idle, both ways, each of {count} simulated nodes");
-        report.row(&what, "B/s", idle(count), None, Budget::AtMost(1_000.0));
+        let (bytes, partners) = idle(count);
+        report.row(&what, "B/s", bytes, None, Budget::AtMost(1_000.0));
+        report.row(
+            "connections that each needs for it",
+            "",
+            partners,
+            None,
+            Budget::None,
+        );
     }
 }
 
-/// Bytes a second of each node.
-fn idle(count: usize) -> f64 {
+/// Bytes a second of each node, and how many others it talks to.
+fn idle(count: usize) -> (f64, f64) {
     let mut swarm = Swarm::of(count);
     swarm.run(SETTLED_MS);
     let knows_all = |node: &Node| node.gossip.members().count() + 1 == count;
     assert!(swarm.nodes.iter().all(knows_all), "some are not known");
     let before = swarm.bytes;
+    swarm.pairs.clear();
     swarm.run(IDLE_SECONDS * 1_000);
     // Each was sent by one and came to another.
     let bytes = 2 * (swarm.bytes - before);
-    bytes as f64 / count as f64 / IDLE_SECONDS as f64
+    let each = |all: usize| all as f64 / count as f64;
+    (each(bytes) / IDLE_SECONDS as f64, each(swarm.pairs.len()))
 }
 
 struct Node {
@@ -57,6 +68,8 @@ struct Swarm {
     /// By arrival, and their number.
     flying: BTreeMap<(Millis, usize), Packet>,
     wakes: BTreeSet<(Millis, usize)>,
+    /// Who has sent anything to whom.
+    pairs: BTreeSet<(usize, usize)>,
     packets: usize,
     /// Of all packets so far.
     bytes: usize,
@@ -104,6 +117,7 @@ impl Swarm {
             nodes,
             flying: BTreeMap::new(),
             wakes: BTreeSet::new(),
+            pairs: BTreeSet::new(),
             packets: 0,
             bytes: 0,
         };
@@ -170,6 +184,7 @@ impl Swarm {
                 bytes,
                 is_datagram,
             };
+            self.pairs.insert((n, packet.to));
             let arrives = (now.plus(WAY_MS), self.packets);
             self.flying.insert(arrives, packet);
         }

@@ -132,6 +132,12 @@ impl Code {
         });
         Self { bytes, is_id }
     }
+
+    /// All of it, folded into one number.
+    pub(super) fn word(&self) -> u64 {
+        let fold = |word: u64, byte: &u8| word.rotate_left(8) ^ u64::from(*byte);
+        self.bytes.iter().fold(0, fold)
+    }
 }
 
 impl foca::Identity for Identity {

@@ -4,7 +4,8 @@
 //! Members probe each other in datagrams (`swim`). Each node writes one record
 //! (`record`); its changes go out at once to a few random members, who pass
 //! them on for a few rounds (`spread`), and what was missed is found by
-//! comparing digests with a random member now and then (`sync`).
+//! comparing digests with a random member now and then (`sync`). In a large
+//! cluster each node does all that with the same few (`neighbours`).
 //!
 //! **Invariant:** a record is believed from its owner only, a datagram only
 //! from who the transport says sent it. Traffic without changes does not grow
@@ -17,6 +18,7 @@
 mod doubt;
 mod elsewhere;
 mod identity;
+mod neighbours;
 mod record;
 mod refused;
 mod say;
@@ -90,8 +92,6 @@ pub struct Gossip {
     contacts: BTreeMap<NodeId, Contact>,
     /// Who is up.
     active: BTreeMap<NodeId, Contact>,
-    /// The keys of `active` as they came up, to draw from.
-    ring: Vec<NodeId>,
     removed: BTreeSet<NodeId>,
     records: BTreeMap<NodeId, Record>,
     spread: Spread,
@@ -134,7 +134,6 @@ impl Gossip {
             random,
             contacts: BTreeMap::new(),
             active: BTreeMap::new(),
-            ring: Vec::new(),
             removed: BTreeSet::new(),
             records: BTreeMap::new(),
             spread: Spread::new(epoch, identity.life),
@@ -444,7 +443,6 @@ impl Gossip {
             .insert(id.node.clone(), contact.clone())
             .is_none()
         {
-            self.ring.push(id.node.clone());
             self.compare_with_new(now, contact.clone());
         }
         self.out.down.retain(|(node, _)| *node != id.node);
@@ -456,7 +454,6 @@ impl Gossip {
         if self.active.remove(&id.node).is_none() {
             return;
         }
-        self.ring.retain(|node| *node != id.node);
         if id.is_leaving {
             self.contacts.remove(&id.node);
         }

@@ -88,6 +88,8 @@ impl Gossip {
         if self.has_left || last == Some(&body) {
             return;
         }
+        // It may be behind a router that lets in only those whom it has called.
+        self.swim.widen(body.condition.lacks_vxlan);
         let are_last_words = body.is_back_soon;
         self.spread.staged = Some(body);
         self.publish_soon(now);
@@ -286,26 +288,26 @@ impl Gossip {
 
     /// Tells a few members what they may not know.
     fn round(&mut self, now: Millis) {
-        let ring = &self.ring;
-        if ring.is_empty() {
+        let near = self.swim.neighbours();
+        if near.is_empty() {
             // Who comes up compares digests with us.
             self.spread.rumors.clear();
             return;
         }
         // In a small cluster everyone is tried in turn, in a large one luck
         // finds somebody who lacks the news soon.
-        let tries = ring.len().min(4 * FAN_OUT);
-        let is_small = ring.len() == tries;
-        let first = self.random.below(ring.len());
+        let tries = near.len().min(4 * FAN_OUT);
+        let is_small = near.len() == tries;
+        let first = self.random.below(near.len());
         let mut told = BTreeSet::new();
         let mut messages = Vec::new();
         for n in 0..tries {
             let pick = if is_small {
-                (first + n) % ring.len()
+                (first + n) % near.len()
             } else {
-                self.random.below(ring.len())
+                self.random.below(near.len())
             };
-            let node = &ring[pick];
+            let node = &near[pick].node;
             if told.len() >= FAN_OUT || told.contains(node) {
                 continue;
             }
@@ -318,7 +320,7 @@ impl Gossip {
             }
             if !deltas.is_empty() {
                 told.insert(node.clone());
-                messages.push((self.active[node].clone(), Say::News(deltas).bytes()));
+                messages.push((near[pick].contact(), Say::News(deltas).bytes()));
             }
         }
         self.out.messages.extend(messages);

@@ -7,12 +7,13 @@
 
 use super::doubt::{self, Doubts};
 use super::identity::{Code, Identity};
+use super::neighbours::{Horizon, NEIGHBOURS, Neighbours};
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::{Contact, DATAGRAM_MAX};
 use foca::{
     AccumulatingRuntime, Codec, Config, Foca, Member, Message, NoCustomBroadcast,
-    OwnedNotification, PostcardCodec, State, Timer,
+    OwnedNotification, PostcardCodec, Runtime, State, Timer,
 };
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -59,7 +60,7 @@ pub(super) struct Said {
 }
 
 pub(super) struct Swim {
-    foca: Foca<Identity, PostcardCodec, Dice, NoCustomBroadcast>,
+    foca: Foca<Identity, Horizon, Dice, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
     /// By due time and the order in which they were set.
     timers: BTreeMap<(Millis, u64), Timer<Identity>>,
@@ -68,13 +69,16 @@ pub(super) struct Swim {
     /// What the configuration in use was made for.
     sized_for: usize,
     doubts: Doubts,
+    neighbours: Neighbours,
     said: Said,
 }
 
 impl Swim {
     pub(super) fn new(me: Identity, random: Random) -> Self {
+        let neighbours = Neighbours::default();
         Self {
-            foca: Foca::new(me, config(1), Dice(random), PostcardCodec),
+            foca: Foca::new(me, config(1), Dice(random), neighbours.horizon.clone()),
+            neighbours,
             runtime: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
             set: 0,
@@ -192,7 +196,10 @@ impl Swim {
             if first.key().0 > now {
                 break;
             }
-            let told = self.foca.handle_timer(first.remove(), &mut self.runtime);
+            let told = match first.remove() {
+                timer @ Timer::ProbeRandomMember(_) => self.probe(&timer),
+                timer => self.foca.handle_timer(timer, &mut self.runtime),
+            };
             self.drain(now, told);
         }
         self.settle_doubts(now);
@@ -201,6 +208,33 @@ impl Swim {
             let told = self.foca.gossip(&mut self.runtime);
             self.drain(now, told);
         }
+    }
+
+    /// Has the library go on to the next member that is a neighbour: see [`Horizon`].
+    fn probe(&mut self, timer: &Timer<Identity>) -> Result<(), foca::Error> {
+        self.neighbours();
+        // The rest of one round, and all of the next.
+        for _ in 0..=2 * self.len() {
+            match self.foca.handle_timer(timer.clone(), &mut self.runtime) {
+                Err(foca::Error::Encode(_)) => {}
+                // That is about the one before, who was passed over.
+                Err(foca::Error::IncompleteProbeCycle) => return Ok(()),
+                told => return told,
+            }
+        }
+        self.runtime.submit_after(timer.clone(), PROBE_EVERY);
+        Ok(())
+    }
+
+    /// Whom this node talks to by itself.
+    pub(super) fn neighbours(&mut self) -> &[Identity] {
+        self.neighbours
+            .of(self.foca.identity(), self.foca.iter_members())
+    }
+
+    /// Says whether all members are neighbours, whatever their number.
+    pub(super) fn widen(&mut self, are_all: bool) {
+        self.neighbours.widen(are_all);
     }
 
     pub(super) fn due(&self) -> Option<Millis> {
@@ -298,19 +332,27 @@ impl Swim {
         if let Err(error) = told {
             log::debug!("membership: {error}");
         }
+        while let Some(note) = self.runtime.to_notify() {
+            self.neighbours.outdate();
+            self.said.notes.push(note);
+        }
         while let Some((to, data)) = self.runtime.to_send() {
-            let mut bytes = Vec::with_capacity(1 + data.len());
-            bytes.push(VERSION);
-            bytes.extend_from_slice(&data);
+            let near = match self.foca.num_members() > NEIGHBOURS {
+                true => self.neighbours.redirect(&data, self.foca.iter_members()),
+                false => None,
+            };
+            let (to, data) = match &near {
+                // Another's address may be longer.
+                Some((to, data)) if data.len() < DATAGRAM_MAX => (to, &data[..]),
+                _ => (&to, &data[..]),
+            };
+            let bytes = [&[VERSION], data].concat();
             self.said.datagrams.push((to.contact(), bytes));
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
             self.set += 1;
             let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
             self.timers.insert((now.plus(after), self.set), timer);
-        }
-        while let Some(note) = self.runtime.to_notify() {
-            self.said.notes.push(note);
         }
         if self.spread_at.is_none()
             && self.foca.updates_backlog() > 0

@@ -67,7 +67,7 @@ impl Gossip {
         self.sync.something_changed(now);
         self.sync.at.get_or_insert(now.plus(BUSY_EVERY));
         let is_rested = self.sync.greeted_at.is_none_or(|at| now.since(at) >= REST);
-        if is_rested && self.random.below(self.ring.len()) < GREETERS {
+        if is_rested && self.random.below(self.active.len()) < GREETERS {
             self.sync.greeted_at = Some(now);
             let root = root(&self.buckets());
             self.say(contact, &Say::Root(root));
@@ -79,15 +79,15 @@ impl Gossip {
             return;
         }
         self.sync.at = None;
-        if self.ring.is_empty() {
+        let near = self.swim.neighbours();
+        if near.is_empty() {
             return;
         }
+        let contact = near[self.random.below(near.len())].contact();
         self.drop_strangers();
         let every = self.sync.every(now);
         let jitter = self.random.below(every as usize / 4) as u64;
         self.sync.at = Some(now.plus(every - every / 8 + jitter));
-        let node = &self.ring[self.random.below(self.ring.len())];
-        let contact = self.active[node].clone();
         let root = root(&self.buckets());
         self.say(contact, &Say::Root(root));
     }

@@ -1,5 +1,6 @@
 //! Stories of a little network.
 
+mod crowd;
 mod net;
 
 use super::*;

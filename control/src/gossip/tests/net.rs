@@ -59,6 +59,8 @@ pub(super) struct Board {
     pub went: Vec<(Millis, NodeId, bool)>,
     pub twin: Option<crate::gossip::Twin>,
     pub cloned: Vec<NodeId>,
+    /// Whom it has sent anything to.
+    pub partners: BTreeSet<SocketAddr>,
     pub sent: usize,
     pub received: usize,
     /// Times that it was woken for what was due.
@@ -160,6 +162,7 @@ impl Net {
             went: Vec::new(),
             twin: None,
             cloned: Vec::new(),
+            partners: BTreeSet::new(),
             sent: 0,
             received: 0,
             woken: 0,
@@ -350,6 +353,7 @@ impl Net {
 
     fn send(&mut self, from: usize, to: Contact, packet: Packet) {
         let (Packet::Datagram(bytes) | Packet::Message(bytes)) = &packet;
+        self.boards[from].partners.insert(to.addr);
         self.boards[from].sent += bytes.len() + OVERHEAD;
         for byte in bytes.iter().chain(to.node.0.as_bytes()) {
             self.hash = self.hash.wrapping_mul(31).wrapping_add(u64::from(*byte));

@@ -1,0 +1,136 @@
+//! The few members that a node talks to by itself, however many there are.
+//!
+//! Who probes all by turns keeps a connection to each, or pays a handshake for every
+//! probe. So probes, news and comparisons go to the nearest [`NEIGHBOURS`] of those that
+//! are up, by a distance that is a hash of both ids (rendezvous hashing: Thaler and
+//! Ravishankar, 1998). It is the same from both ends, so they mostly choose each other,
+//! and the graph is a random one, on which news travel as fast as among all.
+//!
+//! **Invariant:** a neighbour that is down makes room for the next, so the dead are
+//! found however many they are. In a smaller cluster all are neighbours.
+
+use super::identity::Identity;
+use bytes::{Buf, BufMut};
+use foca::{Codec, Header, Member, Message, PostcardCodec};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A megabyte of connections, each of which has a probe twice a minute: firewalls
+/// remember them.
+pub(super) const NEIGHBOURS: usize = 64;
+
+/// The distance of the farthest neighbour.
+///
+/// The library has no word for whom to probe, but it takes a codec: this one writes no
+/// probe of anybody farther, and the library, asked again, goes on to the next member.
+#[derive(Clone, Default)]
+pub(super) struct Horizon(Arc<AtomicU64>);
+
+#[derive(Default)]
+pub(super) struct Neighbours {
+    pub(super) horizon: Horizon,
+    /// `None`: to be chosen anew.
+    chosen: Option<Vec<Identity>>,
+    are_all: bool,
+    turn: usize,
+}
+
+impl Neighbours {
+    /// Somebody came, went or is another.
+    pub(super) fn outdate(&mut self) {
+        self.chosen = None;
+    }
+
+    /// Says whether all members are, whatever their number.
+    pub(super) fn widen(&mut self, are_all: bool) {
+        if std::mem::replace(&mut self.are_all, are_all) != are_all {
+            self.outdate();
+        }
+    }
+
+    /// Those of `me` among the members that are up.
+    pub(super) fn of<'a>(
+        &mut self,
+        me: &Identity,
+        up: impl Iterator<Item = &'a Member<Identity>>,
+    ) -> &[Identity] {
+        self.chosen.get_or_insert_with(|| {
+            let mut up: Vec<&Identity> = up.map(Member::id).collect();
+            let mut horizon = u64::MAX;
+            if !self.are_all && up.len() > NEIGHBOURS {
+                let mut distances: Vec<u64> = up.iter().map(|id| distance(me, id)).collect();
+                distances.sort_unstable();
+                horizon = distances[NEIGHBOURS - 1];
+                up.retain(|id| distance(me, id) <= horizon);
+            }
+            self.horizon.0.store(horizon, Ordering::Relaxed);
+            up.into_iter().cloned().collect()
+        })
+    }
+
+    /// News that the library sends to somebody far, as they are for the next neighbour.
+    /// `None`: the datagram goes as it is.
+    pub(super) fn redirect<'a>(
+        &mut self,
+        mut data: &[u8],
+        up: impl Iterator<Item = &'a Member<Identity>>,
+    ) -> Option<(Identity, Vec<u8>)> {
+        let mut header: Header<Identity> = PostcardCodec.decode_header(&mut data).ok()?;
+        if header.message != Message::Gossip {
+            return None;
+        }
+        let turn = self.turn;
+        let chosen = self.of(&header.src, up);
+        if chosen.contains(&header.dst) {
+            return None;
+        }
+        header.dst = chosen[turn.checked_rem(chosen.len())?].clone();
+        self.turn = turn.wrapping_add(1);
+        let mut other = Vec::new();
+        PostcardCodec.encode_header(&header, &mut other).ok()?;
+        other.extend_from_slice(data);
+        Some((header.dst, other))
+    }
+}
+
+/// By SplitMix64's last step (Steele, Lea and Flood, 2014), twice.
+fn distance(one: &Identity, other: &Identity) -> u64 {
+    let mix = |word: u64| {
+        let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        word ^ (word >> 31)
+    };
+    mix(mix(one.code.word()) ^ mix(other.code.word()))
+}
+
+impl Codec<Identity> for Horizon {
+    type Error = postcard::Error;
+
+    fn encode_header(
+        &mut self,
+        header: &Header<Identity>,
+        to: impl BufMut,
+    ) -> postcard::Result<()> {
+        let is_probe = matches!(header.message, Message::Ping(_));
+        if is_probe && distance(&header.src, &header.dst) > self.0.load(Ordering::Relaxed) {
+            return Err(postcard::Error::WontImplement);
+        }
+        PostcardCodec.encode_header(header, to)
+    }
+
+    fn decode_header(&mut self, from: impl Buf) -> postcard::Result<Header<Identity>> {
+        PostcardCodec.decode_header(from)
+    }
+
+    fn encode_member(
+        &mut self,
+        member: &Member<Identity>,
+        to: impl BufMut,
+    ) -> postcard::Result<()> {
+        PostcardCodec.encode_member(member, to)
+    }
+
+    fn decode_member(&mut self, from: impl Buf) -> postcard::Result<Member<Identity>> {
+        PostcardCodec.decode_member(from)
+    }
+}
