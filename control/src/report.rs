@@ -56,7 +56,21 @@ struct Flight {
     again_at: Millis,
 }
 
+/// Whether a report left its node before another one, which says all of it anew.
+pub(crate) fn is_overtaken(number: u64, by: u64) -> bool {
+    let start = number >> u32::BITS;
+    start != 0 && start == by >> u32::BITS && number < by
+}
+
 impl Reporter {
+    /// `chance` tells this start's reports, and their answers, from an earlier one's.
+    pub(crate) fn new(chance: u64) -> Self {
+        Self {
+            number: chance << u32::BITS,
+            ..Self::default()
+        }
+    }
+
     /// Reports go there from now on, beginning with the whole.
     pub(crate) fn follow(&mut self, leader: Option<NodeId>) {
         self.leader = leader;
@@ -114,6 +128,11 @@ impl Reporter {
             self.say_again();
         }
         is_due
+    }
+
+    /// Whether who is asked has left every try unanswered, up to the longest pause.
+    pub(crate) fn has_waited_long(&self) -> bool {
+        self.pause_ms >= PAUSE_MS_MAX
     }
 
     /// When something comes due.

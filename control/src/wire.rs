@@ -357,7 +357,8 @@ pub struct DirectoryEntry {
 /// leader has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Counts a node's reports since its start.
+    /// The lower 32 bits count a node's reports since its start. The upper ones are
+    /// drawn at each start; older agents leave them 0.
     pub number: u64,
     /// Nothing that was said before holds; else `seen` is what changed.
     pub is_whole: bool,

@@ -7,6 +7,7 @@ use super::*;
 use crate::assign::{Concerned, assignments, bulletin};
 use crate::gossip::Record;
 use crate::plan::{Planner, Reach as Planned, Reaches};
+use crate::report::is_overtaken;
 use crate::tell::{Lack, Told};
 use crate::wire::{Assign, Bulletin, Report, Reported};
 
@@ -65,13 +66,19 @@ const SECOND_MS: u64 = 1_000;
 struct Tally {
     since: Millis,
     reports: u32,
+    /// The number of the latest.
+    number: u64,
     /// It is said once.
     is_warned: bool,
 }
 
 impl Tally {
     /// Whether one more is taken in.
-    fn takes(&mut self, now: Millis, node: &NodeId) -> bool {
+    fn takes(&mut self, now: Millis, node: &NodeId, number: u64) -> bool {
+        if is_overtaken(number, self.number) {
+            return false;
+        }
+        self.number = number;
         if now.since(self.since) >= SECOND_MS {
             (self.since, self.reports) = (now, 0);
         }
@@ -359,9 +366,8 @@ impl Engine {
         let Some(lead) = &mut manager.lead else {
             return;
         };
-        if self.state.node(id).is_none()
-            || !lead.heard.entry(id.clone()).or_default().takes(now, id)
-        {
+        let takes = |tally: &mut Tally| tally.takes(now, id, report.number);
+        if self.state.node(id).is_none() || !takes(lead.heard.entry(id.clone()).or_default()) {
             return;
         }
         lead.told.has(id, report.generation, report.bulletin);

@@ -295,11 +295,16 @@ impl Engine {
         if !self.reporter.wake(now) || self.leads() {
             return;
         }
-        let silent = self.reporter.leader();
-        if silent.is_some_and(|leader| !self.reach.is_up(leader))
-            && let Some(node) = self.node.clone()
-        {
-            let next = self.next_manager(&node);
+        let (Some(silent), Some(node)) = (self.reporter.leader(), &self.node) else {
+            return;
+        };
+        // Who does not lead says nothing, however well it is.
+        let is_back =
+            |leader: &NodeId| leader != silent && leader != node && self.reach.is_up(leader);
+        if let Some(leader) = self.led.node.clone().filter(is_back) {
+            self.reporter.follow(Some(leader));
+        } else if !self.reach.is_up(silent) || self.reporter.has_waited_long() {
+            let next = self.next_manager(node);
             self.reporter.follow(next);
         }
     }

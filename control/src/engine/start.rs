@@ -35,6 +35,7 @@ impl Engine {
         let node = config.member.as_ref().map(|member| member.node.clone());
         let term = bulletin.as_ref().map_or(0, |told| told.term);
         let mut engine = Self {
+            reporter: Reporter::new(random.word()),
             random,
             listen_addr: config.listen_addr,
             about: NodeDescription::default(),
@@ -61,7 +62,6 @@ impl Engine {
             is_back_soon: false,
             leaving: None,
             refusals: Vec::new(),
-            reporter: Reporter::default(),
             replies: Vec::new(),
             trusted: None,
             manager: None,

@@ -9,6 +9,7 @@ mod many;
 mod memory;
 mod net;
 mod networks;
+mod reports;
 mod requests;
 mod roles;
 mod tasks;

@@ -22,7 +22,7 @@ impl Cluster {
         while self.set_right() || self.wrong().is_some() {
             if self.now > end {
                 let wrong = self.wrong().unwrap_or_else(|| "it is never done".into());
-                panic!("after {SETTLE_MS} ms: {wrong}");
+                panic!("after {SETTLE_MS} ms: {wrong}\n{}", self.tasks_known());
             }
             self.run(1_000);
         }
@@ -30,6 +30,18 @@ impl Cluster {
         let engine = self.nodes[leader].engine.as_ref().expect("it leads");
         self.operators.hold(&engine.view());
         self.now - begin
+    }
+
+    /// What each node knows of tasks, for who looks into a failure.
+    fn tasks_known(&self) -> String {
+        let mut told = String::new();
+        for (n, node) in self.nodes.iter().enumerate() {
+            for task in node.engine.iter().flat_map(|of| of.view().tasks()) {
+                let (id, is, wanted) = (&task.id, task.status.state, task.desired);
+                told += &format!("  to {n}, {id} is {is:?} and is to be {wanted:?}\n");
+            }
+        }
+        told
     }
 
     /// Operators see to it that everything can run. Returns whether there was

@@ -1,0 +1,50 @@
+//! What a node sees reaches its leader, and is not undone by what it saw before.
+
+use super::net::{Net, addr, id};
+use super::*;
+use crate::wire::Report;
+
+/// As after a cut: it took its leader for dead, which has nothing new to tell it.
+#[test]
+fn who_reports_to_a_manager_that_does_not_lead_finds_the_one_that_does() {
+    for (remembers, most_ms) in [(true, 2_000), (false, 70_000)] {
+        let mut net = Net::of(3, 1);
+        net.run(5_000);
+        let leader = net.leader();
+        let engine = &mut net.node(4).engine;
+        engine.reporter.follow(Some(id(leader % 3 + 1)));
+        engine.led.node.take_if(|_| !remembers);
+        net.run(most_ms);
+        let reporter = &net.node(4).engine.reporter;
+        assert_eq!(
+            (reporter.leader(), reporter.due()),
+            (Some(&id(leader)), None)
+        );
+    }
+}
+
+/// Large messages travel beside small ones, and a node may have two connections.
+#[test]
+fn a_report_that_was_overtaken_is_not_heard() {
+    let mut net = Net::of(1, 1);
+    net.run(2_000);
+    let mut is_heard = |start: u64, count: u64| {
+        let from = Peer {
+            node: id(2),
+            role: NodeRole::Worker,
+            addr: addr(&id(2)),
+        };
+        let report = Report {
+            number: start << 32 | count,
+            ..Report::default()
+        };
+        let (leader, message) = (net.node(1), Message::Report(Box::new(report)));
+        leader.sends.clear();
+        leader.input(Input::Heard(Heard::Received { from, message }));
+        let mut sends = leader.sends.iter();
+        sends.any(|send| matches!(send.message, Message::Reported(_)))
+    };
+    assert!(is_heard(7, 5) && !is_heard(7, 4) && is_heard(7, 6));
+    assert!(is_heard(3, 1), "its agent was started anew");
+    assert!(is_heard(0, 9) && is_heard(0, 1), "so was an older one");
+}
