@@ -135,6 +135,17 @@ impl Lead {
         }
     }
 
+    /// A node has its assignment of that log index: what ended before is over there.
+    fn note_generation(&mut self, state: &State, node: &NodeId, generation: u64) {
+        let before = self.reaches.note_generation(node, generation);
+        if generation > before {
+            let is_news = |of: &&Assignment| !of.is_live() && of.meta.version.index > before;
+            for ended in state.assignments_on(node).filter(is_news) {
+                self.planner.saw(state, &ended.id);
+            }
+        }
+    }
+
     /// It is no node of the cluster any more.
     fn forget(&mut self, node: &NodeId) {
         self.each.remove(node);
@@ -384,6 +395,7 @@ impl Engine {
             if lead.certified.insert(id.clone(), from.role).is_none() {
                 lead.unreached.nodes.insert(id.clone());
             }
+            lead.note_generation(&self.state, id, report.generation);
             let mut said: BTreeSet<AssignmentId> = BTreeSet::new();
             for (assignment, seen) in report.seen {
                 let of = self.state.assignment(&assignment);

@@ -145,13 +145,15 @@ impl<'a> World<'a> {
         if self.is_untaken(of, reach, seen) {
             return false;
         }
+        // Until its node has heard that it is over, it may begin another attempt.
+        let may_begin = || of.is_live() || (self.reaches.is_unheard(of) && self.is_fenced(of));
         match seen {
             // Nobody has taken it up yet; once it is over nobody will, unless
             // its node has not said yet what it has.
-            None => of.is_live() || reach != Reach::Up,
+            None => may_begin() || reach != Reach::Up,
             Some(seen) if seen.is_gone => false,
             // Its node tries again by itself.
-            Some(seen) => !seen.state().is_terminal() || (of.is_live() && !seen.is_exhausted),
+            Some(seen) => !seen.state().is_terminal() || (may_begin() && !seen.is_exhausted),
         }
     }
 }

@@ -44,6 +44,8 @@ struct Track {
     falls: VecDeque<Millis>,
     /// Assigned to it, and never got there.
     untaken: BTreeSet<AssignmentId>,
+    /// Of the assignment that its last report said it has. The leader makes none.
+    generation: Option<u64>,
     /// [`Reaches::mark`] at its last change.
     mark: u64,
 }
@@ -100,6 +102,19 @@ impl Reaches {
     pub fn is_untaken(&self, of: &Assignment) -> bool {
         let track = of.node.as_ref().and_then(|node| self.tracks.get(node));
         track.is_some_and(|track| track.untaken.contains(&of.id))
+    }
+
+    /// `node` reports that it has its assignment of that log index; gives the one before.
+    pub fn note_generation(&mut self, node: &NodeId, generation: u64) -> u64 {
+        let track = self.tracks.entry(node.clone()).or_default();
+        track.generation.replace(generation).unwrap_or(0)
+    }
+
+    /// Whether its node's last report is from before it heard what is wanted of it now.
+    pub fn is_unheard(&self, of: &Assignment) -> bool {
+        let track = of.node.as_ref().and_then(|node| self.tracks.get(node));
+        let generation = track.and_then(|track| track.generation);
+        generation.is_some_and(|generation| generation < of.meta.version.index)
     }
 
     /// Forgets a node that is no more.

@@ -243,6 +243,8 @@ impl Cluster {
         let cluster = cluster.id;
         let node = &mut self.nodes[0];
         node.joins += 1;
+        // It forgot its attempts when it left, and an older assignment may be under way.
+        node.executor.begin_anew();
         node.member = Some(Member {
             cluster,
             node: id(0),

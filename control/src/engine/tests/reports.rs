@@ -48,3 +48,28 @@ fn a_report_that_was_overtaken_is_not_heard() {
     assert!(is_heard(3, 1), "its agent was started anew");
     assert!(is_heard(0, 9) && is_heard(0, 1), "so was an older one");
 }
+
+/// The last that the leader heard of it is an attempt that is over.
+#[test]
+fn a_fenced_task_has_no_successor_while_its_node_may_try_again() {
+    let mut net = Net::of(1, 2);
+    net.create_with("only", 1, |spec| {
+        spec.labels.insert(FENCE_LABEL.into(), "true".into());
+        spec.task_template.placement = Some(Placement {
+            constraints: vec!["node.role == worker".into()],
+            ..Placement::default()
+        });
+    });
+    net.run(3_000);
+    let (here, there) = if net.on(2) == 1 { (2, 3) } else { (3, 2) };
+    net.isolate(here);
+    for seen in net.node(1).engine.seen.values_mut() {
+        seen.attempts[0].status.state = TaskState::Rejected;
+    }
+    net.drain(here);
+    for _ in 0..300 {
+        net.run(100);
+        assert!(net.on(here) + net.on(there) <= 1, "it runs twice");
+    }
+    assert_eq!(net.on(there), 1);
+}

@@ -565,7 +565,7 @@ impl Net {
         tasks.map(|task| task.id).collect()
     }
 
-    fn drain(&mut self, number: usize) {
+    pub(super) fn drain(&mut self, number: usize) {
         let row = self.row(number);
         let mut spec = row.spec.clone();
         spec.availability = Availability::Drain;
