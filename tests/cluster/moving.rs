@@ -105,8 +105,7 @@ fn certificates_that_ran_out_are_renewed() {
     cluster.load("busybox");
     cluster.sleepers(0, "s", 3);
     cluster.settled(0, "s", 3, &[]);
-    let today = SystemTime::now().duration_since(UNIX_EPOCH);
-    let today = today.expect("a clock that was set").as_secs();
+    let today = today();
 
     // The worker lies in a drawer, while the others renew theirs in time.
     for number in 0..3 {
@@ -141,6 +140,37 @@ fn certificates_that_ran_out_are_renewed() {
     cluster.writes(2, "s", "all");
     cluster.settled(2, "s", 3, &[]);
     cluster.no_doubles(2, "s", 3);
+}
+
+/// All that it knows is wrong: the time, its certificate, and where the manager is.
+#[test]
+fn a_board_without_a_clock_comes_out_of_its_drawer_into_another_network() {
+    let mut cluster = Cluster::of(1, 2);
+    let today = today();
+    (0..3).for_each(|number| cluster[number].power_off());
+    cluster[0].lan().widen(Ipv4Addr::new(10, 78, 0, 1));
+    for number in 0..3 {
+        cluster[number].move_to(Ipv4Addr::new(10, 78, 0, 2 + octet(number)));
+    }
+    // Only the first worker cannot tell that its certificate has run out.
+    for number in [0, 2] {
+        cluster[number].set_certificate_time(today + 100 * DAY);
+    }
+    (0..3).for_each(|number| cluster[number].power_on());
+    for number in [1, 2] {
+        within(FOLLOWING, "the worker is back", || {
+            let log = cluster[number].log();
+            log.contains("has another certificate").then_some(())
+        });
+        is_found(&cluster, number);
+        cluster.sees(0, number, "ready", |node| node.status == "Ready");
+    }
+}
+
+/// Seconds since 1970.
+fn today() -> u64 {
+    let today = SystemTime::now().duration_since(UNIX_EPOCH);
+    today.expect("a clock that was set").as_secs()
 }
 
 /// Its agent's log says so, for the so-many-th time since it joined.

@@ -1,7 +1,7 @@
 //! Connections that this node begins: when one is needed, and how often it is
 //! tried.
 
-use super::link::{CloseCode, Link, Made, close, is_removal};
+use super::link::{CloseCode, Link, Made, close, is_expiry, is_removal};
 use super::peers::{Slot, until};
 use super::stream::{Held, Stream};
 use super::{Event, Shared, frame, limits, spread, tls};
@@ -159,9 +159,11 @@ pub(super) async fn handshake(
 const CONSENT_POLL: Duration = Duration::from_millis(2);
 
 fn failure(shared: &Shared, name: &str, error: &ConnectionError) -> Error {
+    // Nobody takes it: the next attempt says it again.
     if is_removal(error) {
-        // Nobody takes it: the next attempt says it again.
         let _ = shared.events.try_send(Event::Unwelcome(name.into()));
+    } else if is_expiry(error) {
+        let _ = shared.events.try_send(Event::Expired(name.into()));
     }
     Error::unavailable(error.to_string())
 }

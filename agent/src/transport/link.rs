@@ -68,6 +68,14 @@ pub(super) fn is_removal(why: &ConnectionError) -> bool {
     }
 }
 
+/// Whether the other end says that this node's certificate has run out.
+pub(super) fn is_expiry(why: &ConnectionError) -> bool {
+    /// TLS's alert for that.
+    const CERTIFICATE_EXPIRED: u8 = 45;
+    matches!(why, ConnectionError::ConnectionClosed(close)
+        if close.error_code == TransportErrorCode::crypto(CERTIFICATE_EXPIRED))
+}
+
 /// What a board is told whose key another one has; see [`first_of_copies`].
 pub(super) fn copy_text(first: SocketAddr) -> String {
     format!("this node is at {first} already, with the same key")

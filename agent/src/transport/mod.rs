@@ -98,6 +98,9 @@ pub(crate) enum Event {
     /// That member refuses this node as one that was removed. It may be wrong,
     /// or lie: the managers know.
     Unwelcome(NodeId),
+    /// That member refuses this node's certificate as one that has run out, by
+    /// its own clock.
+    Expired(NodeId),
 }
 
 /// The endpoint. A clone is the same one.
@@ -329,6 +332,16 @@ impl Transport {
         ask: JoinAsk,
     ) -> Result<JoinAnswer> {
         join::ask(&self.0, addr, digests, &ask).await
+    }
+
+    /// Where a node may be: as told, as last seen, and as it says on the local link.
+    pub(crate) fn places(&self, of: &Contact) -> Vec<SocketAddr> {
+        let slot = self.0.known_slot(of);
+        let mut places = slot.map_or_else(Vec::new, |slot| slot.state().dial.places());
+        if !places.contains(&of.addr) {
+            places.push(of.addr);
+        }
+        places
     }
 
     /// Says good-bye to all, and lets go of the port.

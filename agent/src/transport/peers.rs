@@ -60,14 +60,20 @@ pub(super) struct Dial {
 }
 
 impl Dial {
-    /// Where to try next: by turns all places where it may be.
-    pub(super) fn address(&self) -> SocketAddr {
+    /// All places where it may be.
+    pub(super) fn places(&self) -> Vec<SocketAddr> {
         let mut places = vec![self.told];
         for place in [self.seen, self.nearby].into_iter().flatten() {
             if !places.contains(&place) {
                 places.push(place);
             }
         }
+        places
+    }
+
+    /// Where to try next: all of them by turns.
+    pub(super) fn address(&self) -> SocketAddr {
+        let places = self.places();
         let turn = self.failures as usize % places.len();
         places.get(turn).copied().unwrap_or(self.told)
     }

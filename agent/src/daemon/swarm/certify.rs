@@ -4,19 +4,21 @@
 //! A leader issues its own; everybody else asks managers, and so does a node
 //! whose certificate ran out while it was off. Only a manager whose own ran
 //! out, with nobody left whose did not, issues it from its tables, for no
-//! other would talk to it.
+//! other would talk to it. A board without a clock does not know how long it
+//! was off: it believes a manager that refuses its certificate as run out.
 
 use super::about::{About, digests};
 use super::{Swarm, lock};
 use crate::error::{Error, Result};
 use crate::identity::{Certificate, Clock, Membership, certificates, digest};
 use crate::transport::{Admitted, JoinAnswer, JoinAsk};
-use skep_control::engine::Input;
-use skep_control::model::{Availability, Cluster, NodeRole, TlsDescription};
+use skep_control::engine::{Contact, Input};
+use skep_control::model::{Availability, Cluster, NodeId, NodeRole, TlsDescription};
 use smol::future::FutureExt as _;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::super::spine::Spine;
 
@@ -29,10 +31,23 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 /// Half of the managers may be away for long; asking is cheap.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
+/// Between two certificates that are asked for on a manager's word: one whose
+/// clock is years ahead refuses each of them.
+const HEED_EVERY: Duration = Duration::from_secs(3600);
+
+/// What managers say of this node's certificate.
+#[derive(Default)]
+pub(super) struct Expiry {
+    /// That it has run out.
+    is_said: bool,
+    /// When that last brought another.
+    heeded: Option<Instant>,
+}
+
 /// What a manager's tables say of its cluster.
 pub(super) struct Tables {
     pub(super) cluster: Cluster,
-    pub(super) managers: Vec<skep_control::engine::Contact>,
+    pub(super) managers: Vec<Contact>,
     pub(super) leads: bool,
     /// What every node has.
     pub(super) certified: Vec<TlsDescription>,
@@ -125,6 +140,19 @@ impl Swarm {
         }
     }
 
+    /// That member refuses this node's certificate as one that has run out.
+    pub(super) async fn hear_of_expiry(&self, by: &NodeId) {
+        let Some(member) = self.member() else { return };
+        let managers = self.managers(&member).await;
+        let mut expiry = lock(&self.0.expiry);
+        let is_early = expiry.heeded.is_some_and(|at| at.elapsed() < HEED_EVERY);
+        if !is_early && !expiry.is_said && managers.iter().any(|it| it.node == *by) {
+            log::info!("manager {by} says that this node's certificate has run out");
+            expiry.is_said = true;
+            self.ring();
+        }
+    }
+
     /// Takes other authorities over into what is kept.
     async fn believe(&self) -> Result<()> {
         let _turn = self.0.turn.lock().await;
@@ -153,7 +181,7 @@ impl Swarm {
             return Some(Duration::ZERO);
         };
         let is_other_role = self.wanted(&certificate) != certificate.role;
-        if is_other_role || !is_of_signer(&member) {
+        if is_other_role || !is_of_signer(&member) || lock(&self.0.expiry).is_said {
             return Some(Duration::ZERO);
         }
         let left = certificate.renew_at().saturating_sub(self.clock().now());
@@ -216,17 +244,14 @@ impl Swarm {
         let transport = transport.ok_or_else(|| Error::unavailable("the port is not open"))?;
         let digests = digests(&member.ca_certs_pem)?;
         let ask = self.ask(None, member.addr, wants, Availability::Active)?;
-        let mut managers = self.0.spine.view(|view| view.managers()).await;
-        for manager in &member.managers {
-            if !managers.iter().any(|other| other.addr == manager.addr) {
-                managers.push(manager.clone());
-            }
-        }
-        let own = lock(&self.0.identity).node.clone();
-        managers.retain(|manager| manager.node != own);
+        let managers = self.managers(member).await;
+        let mut asked = BTreeSet::new();
+        // Without a certificate nobody tells it where they have moved meanwhile.
+        let places = managers.iter().flat_map(|it| transport.places(it));
+        let places: Vec<_> = places.filter(|place| asked.insert(*place)).collect();
         let mut last = Error::unavailable("no manager is known");
-        for manager in managers {
-            match transport.join(manager.addr, &digests, ask.clone()).await {
+        for place in places {
+            match transport.join(place, &digests, ask.clone()).await {
                 Ok(JoinAnswer::Admitted(admitted)) => return Ok(Asked::Admitted(admitted)),
                 Ok(JoinAnswer::NotAMember) => return Ok(Asked::NotAMember),
                 Ok(JoinAnswer::Refused { reason, .. }) => last = Error::unavailable(reason),
@@ -234,6 +259,15 @@ impl Swarm {
             }
         }
         Err(last)
+    }
+
+    /// The other managers: as this node was last told, then as it was when certified.
+    async fn managers(&self, member: &Membership) -> Vec<Contact> {
+        let mut managers = self.0.spine.view(|view| view.managers()).await;
+        managers.extend(member.managers.iter().cloned());
+        let own = lock(&self.0.identity).node.clone();
+        managers.retain(|manager| manager.node != own);
+        managers
     }
 
     /// A question for a certificate.
@@ -312,6 +346,12 @@ impl Swarm {
     async fn take(&self, member: Membership) -> Result<()> {
         let role = member.certificate()?.role;
         self.enter(member).await?;
+        {
+            let mut expiry = lock(&self.0.expiry);
+            if std::mem::take(&mut expiry.is_said) {
+                expiry.heeded = Some(Instant::now());
+            }
+        }
         log::info!("this node has another certificate, as {role:?}");
         self.tell(Input::Certified(role)).await;
         Ok(())

@@ -74,6 +74,8 @@ pub(super) struct Shared {
     joining: Mutex<join::Joining>,
     /// Whether it was removed, as far as is known.
     removal: Mutex<removed::Removal>,
+    /// Whether its certificate has run out by others' clocks.
+    expiry: Mutex<certify::Expiry>,
     /// What keeps this node out of its swarm, for people.
     trouble: Mutex<Option<String>>,
     /// What the engine said last; `None` before it did.
@@ -118,6 +120,7 @@ impl Swarm {
             images: images::Images::new(others.images, flags.image_rate),
             joining: Mutex::default(),
             removal: Mutex::default(),
+            expiry: Mutex::default(),
             trouble: Mutex::default(),
             trust: Mutex::default(),
             news: bounded(1),

@@ -181,6 +181,7 @@ async fn pump(swarm: Swarm, events: Receiver<Event>) {
                 crate::threads::spawn(swarm.clone().admit(from, ask, reply)).detach();
             }
             Event::Unwelcome(by) => swarm.doubt(by),
+            Event::Expired(by) => swarm.hear_of_expiry(&by).await,
         }
     }
 }

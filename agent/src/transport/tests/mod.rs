@@ -248,6 +248,7 @@ fn name(event: &Event) -> String {
         Event::Image { .. } => "Image".into(),
         Event::Join { .. } => "Join".into(),
         Event::Unwelcome(node) => format!("Unwelcome({node})"),
+        Event::Expired(node) => format!("Expired({node})"),
     }
 }
 
