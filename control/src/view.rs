@@ -390,7 +390,11 @@ impl<'a> View<'a> {
         counts.desired = match &service.spec.mode {
             mode if mode.is_global() => {
                 let unplaced = self.pending.get(&service.id);
-                live + unplaced.map_or(0, |of| of.nodes.len() as u64)
+                let nodes = unplaced.iter().flat_map(|of| of.nodes.keys());
+                // Not those where an older task stays meanwhile.
+                let is_its = |of: &Assignment| of.is_live() && of.service == service.id;
+                let bare = nodes.filter(|node| !self.state.assignments_on(node).any(is_its));
+                live + bare.count() as u64
             }
             mode => mode.replicas(),
         };

@@ -313,6 +313,22 @@ impl<'a> Loads<'a> {
         self.nodes[place].miss(asks, service)
     }
 
+    /// The place of a node to which one could go once `leaving` are gone.
+    ///
+    /// # Errors
+    /// Why it could not.
+    pub(super) fn place_instead(
+        &mut self,
+        node: &NodeId,
+        service: usize,
+        asks: &Requirement,
+        leaving: &[&Assignment],
+    ) -> Result<usize, Miss> {
+        let place = self.place(node).ok_or(Miss::NotReady)?;
+        let missed = self.without(leaving, |loads| loads.miss(place, service, asks));
+        missed.map_or(Ok(place), Err)
+    }
+
     /// The assignment goes to a node, and gets its generic resources there.
     pub(super) fn bind(&mut self, place: usize, assignment: &mut Assignment) {
         let service = self.service(&assignment.service);

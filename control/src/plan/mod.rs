@@ -39,7 +39,7 @@ use crate::random::Random;
 use crate::state::{Change, State};
 use crate::units;
 use load::Loads;
-use require::{Miss, Misses, explain};
+use require::{Miss, Misses, Requirement, explain};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What planning looks at.
@@ -347,6 +347,20 @@ impl<'a> Draft<'a> {
         self.add(assignment)
     }
 
+    /// Why no task of the service as it is now would fit on a node, even in the
+    /// place of all that its slot has there.
+    fn misfit(&mut self, service: &Service, node: &NodeId, slot: &[&Assignment]) -> Option<String> {
+        self.measure();
+        let loads = self.loads.as_mut()?;
+        let number = loads.service(&service.id);
+        let requirement =
+            Requirement::of(self.world.state.revision(&service.id, service.revision)?);
+        let missed = loads.place_instead(node, number, &requirement, slot).err();
+        // Those that it replaces count no more then.
+        let missed = missed.filter(|missed| *missed != Miss::ReplicasMax)?;
+        Some(explain(&Misses::from([(missed, 1)]), &requirement))
+    }
+
     /// As [`Draft::begin`], on a node.
     ///
     /// # Errors
@@ -365,11 +379,7 @@ impl<'a> Draft<'a> {
         };
         let number = loads.service(&service.id);
         let requirement = loads.requirement(number, &assignment);
-        let fits = loads.place(node).ok_or(Miss::NotReady).and_then(|place| {
-            let missed = loads.without(leaving, |loads| loads.miss(place, number, &requirement));
-            missed.map_or(Ok(place), Err)
-        });
-        let made = match fits {
+        let made = match loads.place_instead(node, number, &requirement, leaving) {
             Ok(place) => self.addresses_of(&assignment).map(|addresses| {
                 assignment.addresses = addresses;
                 loads.without(leaving, |loads| loads.bind(place, &mut assignment));

@@ -42,7 +42,7 @@ pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) 
             status,
         });
     }
-    let room = match rules.parallelism {
+    let mut room = match rules.parallelism {
         0 => dirty.len(),
         most => (most as usize).saturating_sub(watched.in_flight),
     };
@@ -60,9 +60,34 @@ pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) 
             draft.end(assignment, TaskState::Shutdown);
         }
     }
-    for key in there.into_iter().take(room) {
-        replace(draft, service, &key, &slots[&key], &rules);
+    for key in there {
+        if room == 0 {
+            break;
+        }
+        if !stays(draft, service, &key, &slots[&key]) {
+            replace(draft, service, &key, &slots[&key], &rules);
+            room -= 1;
+        }
     }
+}
+
+/// Whether a global service keeps its task on a node that it is still meant for, as
+/// the new one would not fit there. The update is not over then, and says why.
+fn stays(draft: &mut Draft<'_>, service: &Service, key: &SlotKey, slot: &Slot<'_>) -> bool {
+    let world = draft.world;
+    let SlotKey::Node(id) = key else { return false };
+    let revision = world.state.revision(&service.id, service.revision);
+    let is_meant = (revision.zip(world.state.node(id)))
+        .is_some_and(|(revision, node)| Requirement::of(revision).may_stay_on(node));
+    if !is_meant || good_again(world, service, slot).is_some() {
+        return false;
+    }
+    let Some(why) = draft.misfit(service, id, &slot.all()) else {
+        return false;
+    };
+    let pending = draft.pending.entry(service.id.clone()).or_default();
+    pending.nodes.insert(id.clone(), why);
+    true
 }
 
 /// How an update goes on, with Docker's defaults.
@@ -252,11 +277,16 @@ pub(super) fn last_good<'a>(
 /// Slots whose task would be made differently now: first those that nobody would
 /// miss, such as the ones that an update which this one overtakes has half way
 /// replaced, then by number. What waits for its volumes on a lost node comes last: it
-/// would hold up the others.
+/// would hold up the others. A paused node has its turn when it is active again.
 fn dirty_slots(draft: &Draft<'_>, service: &Service, slots: &Slots<'_>) -> Vec<SlotKey> {
     let mut verdicts = BTreeMap::new();
-    let dirty = slots.iter().filter(|(_, slot)| {
-        let Some(newest) = slot.live.last() else {
+    let is_paused = |key: &SlotKey| {
+        let SlotKey::Node(id) = key else { return false };
+        let node = draft.world.state.node(id);
+        node.is_some_and(|node| node.spec.availability == Availability::Pause)
+    };
+    let dirty = slots.iter().filter(|(key, slot)| {
+        let Some(newest) = slot.live.last().filter(|_| !is_paused(key)) else {
             return false;
         };
         newest.revision != service.revision && {
@@ -386,9 +416,8 @@ fn replace(
     for assignment in &slot.live {
         draft.end(assignment, TaskState::Shutdown);
     }
-    let leaving = [&slot.live[..], &slot.stopping[..]].concat();
     // Else the next pass tries again, and says why it does not fit.
-    if let Ok(new) = draft.begin_on(service, node, TaskState::Ready, &leaving) {
+    if let Ok(new) = draft.begin_on(service, node, TaskState::Ready, &slot.all()) {
         new.by_update = true;
     }
 }

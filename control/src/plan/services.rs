@@ -2,7 +2,6 @@
 
 use super::*;
 use load::keeps_failing;
-use require::Requirement;
 
 /// Replicated services count slots; global ones have one on each node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +17,13 @@ pub(super) struct Slot<'a> {
     pub(super) live: Vec<&'a Assignment>,
     /// Told to stop, and not seen to have.
     pub(super) stopping: Vec<&'a Assignment>,
+}
+
+impl<'a> Slot<'a> {
+    /// All that may hold something of a node.
+    pub(super) fn all(&self) -> Vec<&'a Assignment> {
+        [&self.live[..], &self.stopping[..]].concat()
+    }
 }
 
 pub(super) type Slots<'a> = BTreeMap<SlotKey, Slot<'a>>;

@@ -264,6 +264,37 @@ fn a_global_service_goes_where_there_is_room() {
 }
 
 #[test]
+fn a_global_service_keeps_its_task_where_the_new_one_cannot_be() {
+    let mut stage = Stage::new(3);
+    stage.node(1, |node| node.description.resources.nano_cpus = SECOND);
+    stage.create("agent", 0, global);
+    stage.settle();
+    let old = stage.images("agent").into_keys().next().unwrap();
+    stage.node(2, |node| node.spec.availability = Availability::Pause);
+    stage.update("agent", |spec| {
+        spec.task_template.resources = reserve(|of| of.nano_cpus = 2 * SECOND);
+        spec.task_template.container_spec.image = "two".into();
+    });
+    stage.settle();
+    let images = BTreeMap::from([(old.clone(), 2), ("two".into(), 1)]);
+    assert_eq!((stage.images("agent"), stage.running("agent")), (images, 3));
+    let why = "no suitable node (insufficient resources on 1 node)";
+    assert_eq!(stage.unplaced(), [why]);
+    assert_eq!(stage.update_state("agent"), Some(UpdateState::Updating));
+
+    stage.node(1, |node| node.description.resources.nano_cpus = 2 * SECOND);
+    stage.settle();
+    stage.now = stage.plan().1.expect("it watches the last one");
+    stage.settle();
+    let images = BTreeMap::from([(old, 1), ("two".into(), 2)]);
+    assert_eq!(stage.images("agent"), images);
+    assert_eq!(stage.update_state("agent"), Some(UpdateState::Completed));
+    stage.node(2, |node| node.spec.availability = Availability::Active);
+    stage.settle();
+    assert_eq!(stage.images("agent"), BTreeMap::from([("two".into(), 3)]));
+}
+
+#[test]
 fn a_global_service_takes_the_room_that_another_leaves() {
     let mut stage = Stage::new(2);
     stage.create("web", 1, |spec| {
