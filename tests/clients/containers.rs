@@ -380,6 +380,13 @@ fn limits_change_while_it_runs() {
         kernel();
         told.say(&["update", "--memory", "1m", &name])
             .refuses("Minimum memory limit allowed is 6MB");
+        told.say(&["update", "--cpu-quota", "20000", &name])
+            .refuses("CPU Quota cannot be updated as NanoCPUs has already been set");
+        // Else it would not start again. A kernel without swap has no such limit.
+        if told.inspect(&name, "{{.HostConfig.MemorySwap}}") != "-1" {
+            told.say(&["update", "--memory", "256m", &name])
+                .refuses("update the memoryswap at the same time");
+        }
         assert_eq!(told.inspect(&name, format), wanted);
         told.removed(&name);
     });

@@ -51,6 +51,10 @@ impl Executor {
                 container.id
             )));
         }
+        if let Some(why) = conflict(&record.create.host, &update.resources) {
+            let message = format!("Cannot update container {}: {why}", container.id);
+            return Err(Error::conflict(message));
+        }
         apply(&mut record.create.host, &update.resources);
         if let Some(policy) = update.restart_policy {
             if record.create.host.auto_remove && !matches!(policy.name.as_str(), "" | "no") {
@@ -62,7 +66,7 @@ impl Executor {
         }
         if matches!(status, Status::Running | Status::Paused) {
             let group = self.cgroup(&record);
-            let wanted = update.resources;
+            let wanted = with_partners(update.resources, &record.create.host);
             let warnings = crate::threads::unblock(move || cgroup::update(&group, &wanted)).await?;
             for warning in warnings {
                 log::warn!("container {}: {warning}", record.name);
@@ -84,6 +88,36 @@ impl Executor {
         })
         .await
     }
+}
+
+/// What of an update does not go with the limits that stay, in Docker's words.
+fn conflict(host: &HostConfig, update: &HostConfig) -> Option<String> {
+    let rivals = [
+        (update.nano_cpus, host.cpu_period, "Nano CPUs", "CPU Period"),
+        (update.nano_cpus, host.cpu_quota, "Nano CPUs", "CPU Quota"),
+        (update.cpu_period, host.nano_cpus, "CPU Period", "NanoCPUs"),
+        (update.cpu_quota, host.nano_cpus, "CPU Quota", "NanoCPUs"),
+    ];
+    if let Some((.., new, old)) = rivals.iter().find(|(new, old, ..)| *new > 0 && *old > 0) {
+        return Some(format!(
+            "Conflicting options: {new} cannot be updated as {old} has already been set"
+        ));
+    }
+    let outgrows = update.memory_swap == 0 && (1..update.memory).contains(&host.memory_swap);
+    outgrows.then(|| {
+        "Memory limit should be smaller than already set memoryswap limit, update the memoryswap at the same time".to_owned()
+    })
+}
+
+/// An update with the limits of `host` that the kernel takes together with its own.
+fn with_partners(mut update: HostConfig, host: &HostConfig) -> HostConfig {
+    if update.memory != 0 || update.memory_swap != 0 {
+        (update.memory, update.memory_swap) = (host.memory, host.memory_swap);
+    }
+    if update.cpu_quota != 0 || update.cpu_period != 0 {
+        (update.cpu_quota, update.cpu_period) = (host.cpu_quota, host.cpu_period);
+    }
+    update
 }
 
 /// Takes over what is set; zero and empty leave things as they are.
