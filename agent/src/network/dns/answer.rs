@@ -114,17 +114,13 @@ fn address_records<'a>(
     mut addresses: Vec<IpAddr>,
     turn: usize,
 ) -> Vec<ResourceRecord<'a>> {
-    if !addresses.is_empty() {
-        let turn = turn % addresses.len();
-        addresses.rotate_left(turn);
-    }
     let wants = |kind| question.qtype == QTYPE::TYPE(kind) || question.qtype == QTYPE::ANY;
     let (v4, v6) = (wants(TYPE::A), wants(TYPE::AAAA));
-    let wanted = addresses.into_iter().filter(|address| match address {
-        IpAddr::V4(_) => v4,
-        IpAddr::V6(_) => v6,
-    });
-    wanted
+    addresses.retain(|address| if address.is_ipv4() { v4 } else { v6 });
+    let turn = turn.checked_rem(addresses.len()).unwrap_or(0);
+    addresses.rotate_left(turn);
+    addresses
+        .into_iter()
         .map(|address| record(question, address_data(address)))
         .collect()
 }

@@ -16,7 +16,7 @@ use simple_dns::RCODE;
 use smol::future::FutureExt;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream, UdpSocket};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -172,8 +172,10 @@ impl Shared {
     fn outcome(&self, query: &[u8], transport: Transport) -> Outcome {
         let zone = self.zone.read().unwrap_or_else(PoisonError::into_inner);
         let asker = self.asker.read().unwrap_or_else(PoisonError::into_inner);
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        answer(query, &zone, &asker, transport, turn)
+        // Mixed: who asks for A and AAAA by turns would see every other order only.
+        let count = self.turn.fetch_add(1, Ordering::Relaxed);
+        let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count);
+        answer(query, &zone, &asker, transport, turn as usize)
     }
 
     /// Who is asked, from which namespace (`None`: the node's), and what was

@@ -414,7 +414,11 @@ fn names_mean_virtual_addresses_or_tasks() {
         let turning = routes(&id, &[&one, &two], &[&one, &two], true);
         lab.core().set_routes(&turning).unwrap();
         let first = || resolve(&client, "web").1[0];
-        assert_ne!(first(), first(), "the order changes");
+        // Every other lookup, as of a client that asks for IPv6, too.
+        let firsts = (0..64).map(|_| first()).collect::<Vec<_>>();
+        let mut firsts = firsts.iter().step_by(2);
+        let begin = firsts.next().unwrap();
+        assert!(firsts.any(|other| other != begin), "the order changes");
         assert_eq!(sorted(resolve(&client, "web").1), tasks);
         // Who ended is named no more, before the cluster knows.
         lab.core().detach(&two.attach.container);
