@@ -63,6 +63,7 @@ struct Pool {
     is_ingress: bool,
     /// Of both families, with the numbers between which addresses are taken.
     ranges: Vec<(Subnet, u128, u128)>,
+    /// The network's own, and those that services want for their tasks.
     reserved: BTreeSet<IpAddr>,
     given: BTreeSet<IpAddr>,
     last: [Option<IpAddr>; 2],
@@ -87,6 +88,11 @@ impl Pool {
             let reserved = config.aux_addresses.values().chain([&config.gateway]);
             pool.reserved.extend(reserved.filter_map(|ip| address(ip)));
         }
+        let attachments = state
+            .services()
+            .flat_map(|of| &of.spec.task_template.networks);
+        let here = attachments.filter(|of| of.target == network.id.as_str());
+        pool.reserved.extend(here.flat_map(wishes));
         pool.last = [false, true].map(|is_v6| state.last_given(&network.id, is_v6));
         pool
     }
@@ -117,15 +123,24 @@ impl Pool {
         // And what of the first one was left out.
         let again = behind.first().map(|(of, from, to)| (of, *from, *to));
         let all = first.into_iter().chain(rest).chain(again);
-        let is_free =
-            |ip: &IpAddr| !self.reserved.contains(ip) && !self.given.contains(ip) && !is_held(*ip);
         for (subnet, from, to) in all {
             let mut addresses = (from..=to).map(|number| subnet.address(number));
-            if let Some(ip) = addresses.find(|ip| is_free(ip)) {
+            if let Some(ip) = addresses.find(|ip| self.is_open(ip) && !is_held(*ip)) {
                 return Some((*subnet, ip));
             }
         }
         None
+    }
+
+    /// The last free address of a family.
+    fn highest(&self, is_v6: bool, is_held: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        let ranges = self.ranges.iter().filter(|(of, ..)| of.is_v6() == is_v6);
+        let all = ranges.flat_map(|(of, from, to)| (*from..=*to).map(|number| of.address(number)));
+        all.rev().find(|ip| self.is_open(ip) && !is_held(*ip))
+    }
+
+    fn is_open(&self, ip: &IpAddr) -> bool {
+        !self.reserved.contains(ip) && !self.given.contains(ip)
     }
 }
 
@@ -179,6 +194,11 @@ impl<'a> Allocator<'a> {
         Ok(all)
     }
 
+    fn pool(&mut self, network: &Network) -> &mut Pool {
+        let pool = self.pools.entry(network.id.clone());
+        pool.or_insert_with(|| Pool::of(self.state, network))
+    }
+
     /// `None`: the network has no subnet of that family.
     fn take_one(
         &mut self,
@@ -187,8 +207,7 @@ impl<'a> Allocator<'a> {
         wish: Option<IpAddr>,
     ) -> Result<Option<Address>, Exhausted> {
         let state = self.state;
-        let pool = self.pools.entry(network.id.clone());
-        let pool = pool.or_insert_with(|| Pool::of(state, network));
+        let pool = self.pool(network);
         if !pool.is_of_family(is_v6) {
             return Ok(None);
         }
@@ -243,7 +262,22 @@ impl<'a> Allocator<'a> {
             return Ok(Vec::new());
         }
         let networks = joined(self.state, &service.spec.task_template, &service.ports);
-        self.fill(&networks, &service.virtual_ips, &[])
+        // Who has a fixed address has neighbours who want the next ones, and may
+        // not be there yet: its virtual one is from the far end.
+        let (state, mut far) = (self.state, Vec::new());
+        for attachment in &service.spec.task_template.networks {
+            let network = networks
+                .iter()
+                .find(|of| of.id.as_str() == attachment.target);
+            let Some(network) = network else { continue };
+            for wish in wishes(attachment) {
+                let pool = self.pool(network);
+                pool.reserved.insert(wish);
+                let highest = pool.highest(wish.is_ipv6(), |ip| state.is_held(&network.id, ip));
+                far.extend(highest.map(|ip| (network.id.clone(), ip)));
+            }
+        }
+        self.fill(&networks, &service.virtual_ips, &far)
     }
 
     /// The addresses of a task made from `revision`.

@@ -203,6 +203,33 @@ fn overlays_are_cut_from_the_swarms_pool_until_they_are_pruned() {
     assert_eq!(left.ok(), "ingress");
 }
 
+#[test]
+fn a_service_has_the_address_and_the_ports_that_it_asks_for() {
+    let cluster = Cluster::of(1, 1);
+    cluster.load("web1");
+    let create = |number, line: &str| say(&cluster, number, &format!("network create {line}"));
+    create(0, "--subnet 10.30.0.0/24 own").ok();
+    create(0, "-d overlay --subnet 10.30.0.0/16 x").refuses("this node's network own");
+    create(1, "--subnet 10.31.0.0/24 far").ok();
+    create(0, "-d overlay --subnet 10.31.0.0/24 x").ok();
+    until("the worker says that they overlap", || {
+        let warnings = cluster[1].info("{{json .Warnings}}");
+        warnings
+            .contains("network x has addresses of this node's network far")
+            .then_some(())
+    });
+
+    create(0, "-d overlay --subnet 10.32.0.0/24 fixed").ok();
+    let on = "--network name=fixed,driver-opt=skep.ip=10.32.0.2 -p 9000-9002:7999-8001";
+    let line = format!("service create -d --name web --constraint node.role==worker {on} web:1");
+    say(&cluster, 0, &line).ok();
+    let task = cluster.tasks_of("web", "fixed", 1).remove(0);
+    assert_eq!(task.address.to_string(), "10.32.0.2");
+    until("the middle of the range answers at the other node", || {
+        (cluster[0].visit(9001).out.trim() == "web 1").then_some(())
+    });
+}
+
 fn say(cluster: &Cluster, number: usize, line: &str) -> Ran {
     let words: Vec<&str> = line.split_whitespace().collect();
     cluster[number].docker(&words)

@@ -181,6 +181,7 @@ fn a_taken_port_names_its_owner() {
             "service",
             "create",
             "-d",
+            "--replicas=0",
             "--restart-condition",
             "none",
             "--name",
@@ -190,7 +191,15 @@ fn a_taken_port_names_its_owner() {
             "web:1",
         ])
     };
-    create("z", "mode=host,published=8000,target=8000").ok();
+    let at_host = "mode=host,published=8000,target=8000";
+    for port in ["8000:8000", at_host] {
+        create("z", port).refuses("port 8000/tcp is already in use on node one by container first");
+    }
+    // It is free when the service is made, and taken when that has a task.
+    board.docker(&["stop", "-t", "0", "first"]).ok();
+    create("z", at_host).ok();
+    board.docker(&["start", "first"]).ok();
+    board.docker(&["service", "scale", "-d", "z=1"]).ok();
     until("the task says who has its port", || {
         let ps = ["service", "ps", "z", "--no-trunc", "--format", "{{.Error}}"];
         let why = "port is already allocated to container ";

@@ -10,8 +10,10 @@ use crate::executor::Executor;
 use crate::network::Network;
 use skep_control::engine::{Condition, Images, Input, Load};
 use skep_control::gossip::Translated;
+use smol::lock::Mutex;
 use std::collections::BTreeSet;
 use std::fs;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Between two looks at tables in memory.
@@ -22,6 +24,35 @@ const LOAD_EVERY: u32 = 6;
 /// Parts that load is measured in.
 const PARTS: f64 = 16.0;
 
+/// What the engine was told last; clones are the same.
+#[derive(Clone)]
+pub(super) struct Said {
+    spine: Spine,
+    network: Network,
+    last: Arc<Mutex<Condition>>,
+}
+
+impl Said {
+    /// Looks at the node's ports now: a request is not to be refused for one that
+    /// was given back a moment ago.
+    pub(super) async fn look_at_ports(&self) {
+        self.change(|_| {}).await;
+    }
+
+    async fn change(&self, change: impl FnOnce(&mut Condition)) {
+        let mut last = self.last.lock().await;
+        let mut next = last.clone();
+        change(&mut next);
+        next.listeners = self.network.listeners().await;
+        if next != *last {
+            last.clone_from(&next);
+            self.spine
+                .send(Message::Input(Input::Condition(next)))
+                .await;
+        }
+    }
+}
+
 /// Measures as long as the agent runs.
 pub(super) fn watch(
     spine: &Spine,
@@ -29,46 +60,37 @@ pub(super) fn watch(
     executor: &Executor,
     images: &skep_images::Store,
     cpus: u32,
-) {
-    let network = executor.network().clone();
-    crate::threads::spawn(run(
-        spine.clone(),
-        swarm.clone(),
-        network,
-        images.clone(),
-        cpus,
-    ))
-    .detach();
+) -> Said {
+    let said = Said {
+        spine: spine.clone(),
+        network: executor.network().clone(),
+        last: Arc::default(),
+    };
+    crate::threads::spawn(run(said.clone(), swarm.clone(), images.clone(), cpus)).detach();
+    said
 }
 
-async fn run(spine: Spine, swarm: Swarm, network: Network, images: skep_images::Store, cpus: u32) {
-    let mut said = Condition::default();
+async fn run(said: Said, swarm: Swarm, images: skep_images::Store, cpus: u32) {
+    let Said { spine, network, .. } = &said;
     let mut elsewhere = BTreeSet::new();
     for look in 0_u32.. {
-        look_from_outside(&spine, &network, &mut elsewhere).await;
+        look_from_outside(spine, network, &mut elsewhere).await;
         network.set_paths(swarm.narrow_paths()).await;
         let store = images.clone();
-        let mut next = Condition {
-            load: said.load,
-            // Whoever changes the table holds it while a slow card syncs.
-            images: crate::threads::unblock(move || held(&store)).await,
-            data_path: swarm.data_path(),
-            lacks_vxlan: network.lacks_vxlan().await,
-            link_mtu: network.link_mtu().await,
-            listeners: network.listeners().await,
-        };
-        if look % LOAD_EVERY == 0 {
-            let load = measure(cpus);
-            if said.load.is_news(load) {
-                next.load = load;
-            }
-        }
+        // Whoever changes the table holds it while a slow card syncs.
+        let images = crate::threads::unblock(move || held(&store)).await;
+        let (lacks_vxlan, link_mtu) = (network.lacks_vxlan().await, network.link_mtu().await);
+        let load = (look % LOAD_EVERY == 0).then(|| measure(cpus));
         swarm.look_at_devices().await;
         swarm.forget_given();
-        if next != said {
-            said = next.clone();
-            spine.send(Message::Input(Input::Condition(next))).await;
-        }
+        let change = |next: &mut Condition| {
+            (next.images, next.data_path) = (images, swarm.data_path());
+            (next.lacks_vxlan, next.link_mtu) = (lacks_vxlan, link_mtu);
+            if let Some(load) = load.filter(|load| next.load.is_news(*load)) {
+                next.load = load;
+            }
+        };
+        said.change(change).await;
         smol::Timer::after(LOOK_EVERY).await;
     }
 }

@@ -140,8 +140,8 @@ async fn run(flags: Flags) -> Result<()> {
         .send(Message::Input(Input::Describe(swarm.about())))
         .await;
     swarm.start();
-    condition::watch(&spine, &swarm, &executor, &images, facts.cpus);
     let parts = Parts {
+        condition: condition::watch(&spine, &swarm, &executor, &images, facts.cpus),
         executor: executor.clone(),
         images,
         events,

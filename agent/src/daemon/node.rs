@@ -20,6 +20,7 @@ use std::sync::Arc;
 pub(super) struct Node(pub(super) Arc<Parts>);
 
 pub(super) struct Parts {
+    pub(super) condition: super::condition::Said,
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,
     pub(super) events: EventLog,
@@ -101,6 +102,13 @@ impl Backend for Node {
 
     async fn request(&self, request: Request) -> Result<Answer> {
         let parts = &self.0;
+        if request.publishes() {
+            parts.condition.look_at_ports().await;
+        }
+        if let Request::NetworkCreate(spec) = &request {
+            let network = self.executor().network();
+            network.check_apart((**spec).clone()).await?;
+        }
         match request {
             Request::SwarmInit(init) => parts.swarm.found(init).await,
             Request::SwarmLeave { force } => parts.swarm.leave(force).await,

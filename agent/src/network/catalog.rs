@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use skep_control::model::{
     IpamConfig, Labels, Meta, Network as NetworkRecord, NetworkId, NetworkSpec, WallTime,
 };
-use skep_control::request::{check_ipam, check_reserved};
+use skep_control::request::{check_ipam, check_mtu, check_reserved};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,6 @@ const POOLS: [(&str, u8); 7] = [
 ];
 /// Longest name of a link (`IFNAMSIZ` without its zero).
 const LINK_NAME_MAX: usize = 15;
-/// Smallest MTU that IPv4 allows.
-const MTU_MIN: u32 = 68;
 
 pub(super) struct Catalog {
     path: PathBuf,
@@ -399,24 +397,16 @@ fn check_options(options: &Labels) -> Result<()> {
             "invalid bridge name \"{name}\": at most {LINK_NAME_MAX} characters, without / and spaces"
         )));
     }
-    // Docker says its own language's words about what does not read.
-    let unread = |key: &str, value: &str, by: &str| {
-        let reason = format!("strconv.{by}: parsing \"{value}\": invalid syntax");
-        Error::invalid(format!("failed to parse {key} value: {value} ({reason})"))
-    };
     for key in [option::ICC, option::MASQUERADE] {
         let value = options.get(key).map_or("true", String::as_str);
         if truth(value).is_none() {
-            return Err(unread(key, value, "ParseBool"));
+            // Docker says its own language's words about what does not read.
+            return Err(Error::invalid(format!(
+                "failed to parse {key} value: {value} (strconv.ParseBool: parsing \"{value}\": invalid syntax)"
+            )));
         }
     }
-    if let Some(mtu) = options.get(option::MTU) {
-        let parsed: i64 = mtu.parse().map_err(|_| unread(option::MTU, mtu, "Atoi"))?;
-        if parsed != 0 && !(i64::from(MTU_MIN)..=65535).contains(&parsed) {
-            return Err(Error::invalid(format!("invalid MTU number: {mtu}")));
-        }
-    }
-    Ok(())
+    Ok(check_mtu(options)?)
 }
 
 /// A random block of the private IPv6 space, as RFC 4193 wants it.

@@ -1,8 +1,8 @@
-//! Ports that processes of this node itself have, as the others are told: services
-//! are published there on the other nodes alone.
+//! Ports that processes of this node itself have, and containers without a service,
+//! as the others are told: services are published there on the other nodes alone.
 //!
 //! Invariant: processes are looked at only when a socket is new. A port that a
-//! container or a service has from here is none of them.
+//! task or a service has from here is none of them.
 
 use super::Network;
 use super::core::Core;
@@ -16,6 +16,8 @@ use std::path::Path;
 
 /// Every node keeps what all the others say.
 const LISTENERS_MAX: usize = 64;
+/// Of a container's name.
+const NAME_CHARS_MAX: usize = 40;
 
 /// Which socket has which port, and what is said of them.
 #[derive(Default)]
@@ -44,7 +46,8 @@ impl Core {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for (port, socket) in self.listening.waiting(protocol) {
                 // Clients get ports there, and come and go.
-                if !EPHEMERAL.contains(&port) && !self.ports.is_held(protocol, port) {
+                let may_be_client = protocol == Protocol::Udp && EPHEMERAL.contains(&port);
+                if !may_be_client && !self.ports.is_held(protocol, port) {
                     sockets.insert((port, protocol), socket);
                 }
             }
@@ -53,12 +56,27 @@ impl Core {
             self.listening.said = said(&sockets);
             self.listening.sockets = sockets;
         }
-        self.listening.said.clone()
+        let all = self.listening.said.iter().cloned();
+        all.chain(self.of_containers())
+            .take(LISTENERS_MAX)
+            .collect()
+    }
+
+    fn of_containers(&self) -> impl Iterator<Item = Listener> {
+        let own = self.containers.values().filter(|of| !of.wish.is_task);
+        own.flat_map(|of| {
+            let ports = self.ports.of(&of.wish.container).into_iter();
+            ports.map(|(port, protocol)| Listener {
+                protocol: protocol.as_str().to_owned(),
+                port,
+                process: format!("container {:.NAME_CHARS_MAX$}", of.wish.name),
+            })
+        })
     }
 }
 
 impl Network {
-    /// Ports that processes of the node itself have, in order.
+    /// Ports that processes of the node itself have, then those of its own containers.
     pub(crate) async fn listeners(&self) -> Vec<Listener> {
         self.act(Core::listeners).await
     }
@@ -78,7 +96,7 @@ fn said(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
             process: process.and_then(|of| shown(of)).unwrap_or_default(),
         })
     });
-    listeners.take(LISTENERS_MAX).collect()
+    listeners.collect()
 }
 
 /// Whether it sees other processes than this one does.

@@ -12,7 +12,7 @@ use super::relay::Relay;
 use super::rules::Published;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -195,6 +195,12 @@ impl Ports {
                 && held.host == host
                 && held.port == port
         })
+    }
+
+    /// What the owner has, wherever.
+    pub(super) fn of(&self, owner: &str) -> BTreeSet<(u16, Protocol)> {
+        let held = self.held.iter().filter(|held| held.owner == owner);
+        held.map(|held| (held.port, held.protocol)).collect()
     }
 
     /// Whether anybody has this port from here, wherever.

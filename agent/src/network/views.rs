@@ -2,13 +2,13 @@
 //! what the operator must know.
 
 use super::core::Core;
-use super::nft::{Firewall, has_drop_policy};
+use super::nft::{Firewall, Prefix, has_drop_policy};
 use super::publish;
 use super::rules::Published;
-use super::shape::shape;
-use super::{Member, NetworkView};
-use crate::error::Result;
-use skep_control::model::Network as NetworkRecord;
+use super::shape::{Subnet, shape};
+use super::{Member, Network, NetworkView};
+use crate::error::{Error, Result};
+use skep_control::model::{Network as NetworkRecord, NetworkSpec};
 
 impl Core {
     pub(super) fn views(&self) -> Vec<NetworkView> {
@@ -45,6 +45,7 @@ impl Core {
         let troubles = self.troubles.iter().cloned();
         let mut warnings: Vec<String> = troubles.chain(self.lans.troubles()).collect();
         warnings.extend(self.over_own_lan());
+        warnings.extend(self.over_own_networks());
         match Firewall::open().and_then(|mut tables| has_drop_policy(&mut tables)) {
             Ok(tables) if !tables.is_empty() => {
                 let bridges = self.realised().into_iter().map(|(_, shape)| shape.bridge);
@@ -77,6 +78,33 @@ impl Core {
         warnings
     }
 
+    /// Overlays that have addresses of one of this node's bridges: they were made on
+    /// another node, or before this one joined.
+    fn over_own_networks(&self) -> Vec<String> {
+        let overlays = self.catalog.all().filter(|record| record.is_overlay());
+        let clash = |overlay: &NetworkRecord| {
+            let (name, own) = (&overlay.spec.name, self.bridge_over(&overlay.spec)?);
+            Some(format!(
+                "WARNING: network {name} has addresses of this node's network {own}: containers here may not reach each other; make one of them anew with another --subnet"
+            ))
+        };
+        overlays.filter_map(clash).collect()
+    }
+
+    /// The name of a bridge network of this node that has addresses of that one.
+    pub(super) fn bridge_over(&self, spec: &NetworkSpec) -> Option<String> {
+        let blocks = spec.ipam.config.iter();
+        let blocks: Vec<Prefix> = blocks.filter_map(|of| Prefix::parse(&of.subnet)).collect();
+        let overlaps = |own: &Subnet| blocks.iter().any(|block| block.overlaps(own.prefix));
+        let mut own = self
+            .catalog
+            .all()
+            .filter(|of| self.catalog.is_local(&of.id));
+        let found =
+            own.find(|of| of.spec.driver == "bridge" && shape(of).subnets.iter().any(overlaps));
+        found.map(|of| of.spec.name.clone())
+    }
+
     /// All ports that lead somewhere: containers' first.
     pub(super) fn published(&self) -> Vec<Published> {
         let containers = self
@@ -84,6 +112,21 @@ impl Core {
             .values()
             .flat_map(|a| publish::published(&self.led_to(&a.sandbox), &a.wish.mode));
         containers.chain(self.service_ports()).collect()
+    }
+}
+
+impl Network {
+    /// Whether the swarm may have that network, as far as this node's own go.
+    ///
+    /// # Errors
+    /// One of them has its addresses.
+    pub(crate) async fn check_apart(&self, spec: NetworkSpec) -> Result<()> {
+        match self.act(move |core| core.bridge_over(&spec)).await {
+            None => Ok(()),
+            Some(own) => Err(Error::forbidden(format!(
+                "invalid pool request: Pool overlaps with other one on this address space: this node's network {own}"
+            ))),
+        }
     }
 }
 

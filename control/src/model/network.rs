@@ -12,6 +12,8 @@ pub const ENCRYPTED_OPTION: &str = "encrypted";
 /// The option of a service's attachment that is the address of its only task;
 /// of both families, with a comma between.
 pub const ADDRESS_OPTION: &str = "skep.ip";
+/// A network's option for its largest packet, in bytes; 0: as large as may be.
+pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

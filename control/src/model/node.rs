@@ -137,13 +137,13 @@ impl Node {
     }
 }
 
-/// A port on which a process of the node itself listens: no service is published
-/// there on this node.
+/// A port on which a process of the node itself listens, or which a container without
+/// a service publishes: no service is published there on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     /// `tcp`, `udp`.
     pub protocol: String,
     pub port: u16,
-    /// For people: `sshd`. Empty: the kernel's own.
+    /// For people: `sshd`, `container web`. Empty: the kernel's own.
     pub process: String,
 }

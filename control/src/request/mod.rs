@@ -19,6 +19,7 @@ mod swarm;
 pub use attach::Attach;
 pub use ipam::{check_ipam, check_reserved};
 pub use join::{Joined, NodeJoin};
+pub use network::check_mtu;
 pub use service::insert_defaults;
 pub use swarm::{CaRotate, Founding, SwarmInit};
 pub(crate) use swarm::{Managers, already, check_leave, leave_locked, new_cluster};
@@ -115,6 +116,20 @@ pub enum Request {
         container: ContainerId,
         network: Option<String>,
     },
+}
+
+impl Request {
+    /// Whether its answer depends on which ports the nodes have free.
+    #[must_use]
+    pub fn publishes(&self) -> bool {
+        match self {
+            Self::ServiceCreate(spec) | Self::ServiceUpdate { spec, .. } => {
+                spec.endpoint_spec.iter().any(|of| !of.ports.is_empty())
+            }
+            Self::WithLogin { request, .. } => request.publishes(),
+            _ => false,
+        }
+    }
 }
 
 /// What an accepted request returns; given out only once it is durable.

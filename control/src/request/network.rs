@@ -44,6 +44,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
         return Err(Refusal::conflict(message));
     }
     check_driver(&spec)?;
+    check_mtu(&spec.options)?;
     let lans = lans(context);
     complete(context.state, cluster, &lans, &mut spec, context.random)?;
     let vni = match spec.driver.as_str() {
@@ -61,6 +62,25 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
         changes: vec![Change::PutNetwork(Box::new(network))],
         answer: Answer::Network(id),
     })
+}
+
+/// Docker's checks of the largest packet that a network asks for; a node's own
+/// networks are held to them, too.
+///
+/// # Errors
+/// It is no number, or none that IP allows.
+pub fn check_mtu(options: &Labels) -> Result<(), Refusal> {
+    let Some(mtu) = options.get(MTU_OPTION) else {
+        return Ok(());
+    };
+    match mtu.parse::<i64>() {
+        // RFC 791: at least a header with all options, and eight bytes.
+        Ok(0 | 68..=65535) => Ok(()),
+        Ok(_) => Err(Refusal::invalid(format!("invalid MTU number: {mtu}"))),
+        Err(_) => Err(Refusal::invalid(format!(
+            "failed to parse {MTU_OPTION} value: {mtu} (strconv.Atoi: parsing \"{mtu}\": invalid syntax)"
+        ))),
+    }
 }
 
 /// Where nodes are, and where their containers' traffic goes.

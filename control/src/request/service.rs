@@ -168,7 +168,13 @@ fn prepare(state: &State, mut spec: ServiceSpec) -> Result<ServiceSpec, Refusal>
             let message = "ingress network cannot be used with services directly";
             return Err(Refusal::invalid(message));
         }
-        check_addresses(attachment, network, &spec.mode, spec.update_config.as_ref())?;
+        check_addresses(
+            state,
+            attachment,
+            network,
+            &spec.mode,
+            spec.update_config.as_ref(),
+        )?;
         attachment.target = network.id.0.clone();
     }
     let mut ports = spec.endpoint_spec.iter().flat_map(|of| &of.ports);
@@ -182,6 +188,7 @@ fn prepare(state: &State, mut spec: ServiceSpec) -> Result<ServiceSpec, Refusal>
 
 /// A chosen address is one task's at a time.
 fn check_addresses(
+    state: &State,
     attachment: &NetworkAttachmentConfig,
     network: &Network,
     mode: &ServiceMode,
@@ -206,6 +213,13 @@ fn check_addresses(
             return Err(Refusal::invalid(message));
         };
         allocate::check_choice(network, ip)?;
+        let is_it = |of: &Address| of.network == network.id && of.ip == ip;
+        if let Some(owner) = state.services().find(|of| of.virtual_ips.iter().any(is_it)) {
+            return Err(Refusal::invalid(format!(
+                "{ADDRESS_OPTION}={ip}: that is the virtual address of service {}: choose another, best outside of the network's --ip-range",
+                owner.spec.name
+            )));
+        }
     }
     Ok(())
 }
@@ -233,9 +247,9 @@ fn publish(
             check_conflict(&wanted, port, other)?;
         }
     }
-    let processes = match wanted.iter().any(PortConfig::is_ingress) {
-        true => processes(context),
-        false => Vec::new(),
+    let processes = match wanted.is_empty() {
+        true => Vec::new(),
+        false => processes(context),
     };
     for port in &wanted {
         taken.insert((port.published_port, port.protocol.clone()));
@@ -286,9 +300,7 @@ fn processes<'a>(context: &Context<'a>) -> Vec<(&'a str, Vec<Listener>)> {
 }
 
 fn is_at(port: &PortConfig, listener: &Listener) -> bool {
-    port.is_ingress()
-        && port.published_port == u32::from(listener.port)
-        && port.protocol() == listener.protocol
+    port.published_port == u32::from(listener.port) && port.protocol() == listener.protocol
 }
 
 /// What there is to say of a port that processes have: their nodes leave it to

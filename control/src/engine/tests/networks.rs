@@ -323,6 +323,26 @@ fn a_fixed_address_is_for_one_task_at_a_time() {
         let outcome = node.try_create("other", |spec| fixed(spec, ip));
         assert_eq!(refused(outcome).0, 400, "{ip}");
     }
+    // As people number them: no virtual address comes between.
+    for last in [2, 3, 4, 51] {
+        let ip = format!("10.9.0.{last}");
+        node.create(&format!("s{last}"), |spec| fixed(spec, &ip));
+        let mut endpoints = node.routes.endpoints.iter();
+        assert!(endpoints.any(|of| of.address.ip.to_string() == ip), "{ip}");
+    }
+    let (_, why) = refused(node.try_create("other", |spec| fixed(spec, "10.9.0.254")));
+    assert!(why.contains("virtual address of service db"), "{why}");
+}
+
+#[test]
+fn an_overlays_largest_packet_is_one_that_there_may_be() {
+    let mut node = Node::swarm();
+    for mtu in ["x", "10", "70000"] {
+        let outcome = network(&mut node, "net", |spec| {
+            spec.options.insert(MTU_OPTION.into(), mtu.into());
+        });
+        assert_eq!(refused(outcome).0, 400, "{mtu}");
+    }
 }
 
 #[test]

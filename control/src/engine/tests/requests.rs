@@ -231,8 +231,8 @@ fn a_port_of_a_process_is_refused_unless_the_service_has_it() {
     });
     let warning = "port 80/tcp is not published on node pi: nginx has it";
     assert_eq!(warnings(again), [warning]);
-    // Each node decides for its own tasks.
-    node.create("own", |spec| spec.endpoint_spec = publish(22, "host"));
+    let own = node.try_create("own", |spec| spec.endpoint_spec = publish(22, "host"));
+    assert!(refused(own).1.ends_with("by sshd"));
     node.create("open", |spec| spec.endpoint_spec = publish(0, ""));
     assert_eq!(node.service("open").ports[0].published_port, 30_001);
 }

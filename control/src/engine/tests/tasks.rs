@@ -252,6 +252,7 @@ fn health_decides_when_a_task_runs_and_when_it_is_over() {
         health: Health::Starting,
     });
     assert_eq!(node.states(), [TaskState::Starting]);
+    assert!(node.routes.services[0].backends.is_empty());
     let health = |health| Observation::Health {
         task: task.clone(),
         health,
@@ -259,6 +260,7 @@ fn health_decides_when_a_task_runs_and_when_it_is_over() {
     };
     node.see(health(Health::Healthy));
     assert_eq!(node.states(), [TaskState::Running]);
+    assert_eq!(node.routes.services[0].backends.len(), 1);
     node.take_steps();
     node.see(health(Health::Unhealthy));
     assert_eq!(node.take_steps(), ["stop"]);
