@@ -73,6 +73,8 @@ pub(super) struct Core {
     pub(super) ports: Ports,
     /// As of the last look at the links.
     pub(super) interfaces: Interfaces,
+    /// The same: bridges that are not skep's, which a network may be told to use.
+    pub(super) foreign_bridges: BTreeSet<String>,
     /// As of the last look at them.
     pub(super) listening: Listening,
     pub(super) services: Services,
@@ -135,6 +137,7 @@ impl Core {
             containers: BTreeMap::new(),
             ports: Ports::default(),
             interfaces: Interfaces::default(),
+            foreign_bridges: BTreeSet::new(),
             listening: Listening::default(),
             services: Services::default(),
             balance: Balance::default(),

@@ -89,6 +89,20 @@ pub(super) fn plan(wanted: &Wanted, found: &Found) -> Plan {
     plan
 }
 
+/// Routes to the bridges' subnets, of which `routes` has none.
+pub(super) fn lost_routes(bridges: &[WantedBridge], routes: &[Prefix]) -> Vec<Operation> {
+    let mut operations = Vec::new();
+    for bridge in bridges {
+        let blocks = bridge.addresses.iter().map(|address| address.block());
+        let lost = blocks.filter(|block| !routes.contains(block));
+        operations.extend(lost.map(|block| Operation::OnLink {
+            name: bridge.name.clone(),
+            block,
+        }));
+    }
+    operations
+}
+
 /// A port that is there already.
 fn plan_port(port: &WantedPort, found: &Found, operations: &mut Vec<Operation>) {
     let Some(link) = found.link(&port.name) else {

@@ -8,7 +8,7 @@ use super::dns::{Asker, Server, Service, Sockets, SrvPort, Zone, upstreams};
 use super::endpoint::{self, in_order};
 use super::links::{Operation, Veth};
 use super::nft::{Firewall, Prefix, Prepared, Protocol, TABLE};
-use super::plan::{Wanted, WantedBridge, WantedPort, plan, veth_alias};
+use super::plan::{Wanted, WantedBridge, WantedPort, lost_routes, plan, veth_alias};
 use super::plug::Plug;
 use super::rules::{self, Published};
 use super::services::Place;
@@ -39,6 +39,11 @@ impl Core {
         let found = self.links.found()?;
         self.beyond.measure(Instant::now(), &self.tunnels, &found);
         self.follow_interfaces(&found);
+        let foreign = found
+            .links
+            .iter()
+            .filter(|of| of.is_bridge && of.owner().is_none());
+        self.foreign_bridges = foreign.map(|of| of.name.clone()).collect();
         let realised = self.realised();
         let wired = self.wired();
         let wanted = Wanted {
@@ -62,7 +67,7 @@ impl Core {
             }
             self.links.apply(std::slice::from_ref(operation))?;
             if let Operation::AddBridge { name, .. } = operation {
-                self.allow_loopback(name, &wanted.bridges)?;
+                self.set_up_bridge(name, &wanted.bridges)?;
             }
         }
         self.reconcile_tunnels(&wanted.tunnels, plan.tunnels, &realised);
@@ -94,9 +99,22 @@ impl Core {
         Ok(())
     }
 
-    /// Ports published at 127.0.0.1 lead over the bridge.
-    fn allow_loopback(&mut self, bridge: &str, bridges: &[WantedBridge]) -> Result<()> {
-        sysctl::set(&format!("net/ipv4/conf/{bridge}/route_localnet"), "1")?;
+    /// Puts back the ways to skep's bridges: the kernel makes their routes with their
+    /// addresses, and never again.
+    pub(super) fn repair_ways(&mut self) -> Result<()> {
+        let mut realised = self.realised();
+        realised.retain(|(_, shape)| !shape.is_foreign);
+        let bridges = self.wanted_bridges(&realised);
+        for bridge in &bridges {
+            allow_loopback(&bridge.name)?;
+        }
+        let routes = self.links.routes()?;
+        self.links.apply(&lost_routes(&bridges, &routes))
+    }
+
+    /// The settings of a bridge that was just made.
+    fn set_up_bridge(&mut self, bridge: &str, bridges: &[WantedBridge]) -> Result<()> {
+        allow_loopback(bridge)?;
         let has_v6 = bridges
             .iter()
             .any(|b| b.name == bridge && b.addresses.iter().any(|a| a.address.is_ipv6()));
@@ -227,7 +245,7 @@ impl Core {
         let shapes: Vec<Shape> = self.realised().into_iter().map(|(_, s)| s).collect();
         let shapes: Vec<&Shape> = shapes.iter().collect();
         let published = self.published();
-        Firewall::open()?.apply(&rules::node(&shapes, &published))?;
+        Firewall::open()?.apply(&rules::node(&shapes, &published, self.tunnel_port()))?;
         // Then only: whom it would carry before there is a rule would not be seen.
         self.ports.lead(&published);
         let leads = |port: &&Published| port.protocol == Protocol::Udp && !port.targets.is_empty();
@@ -433,6 +451,11 @@ impl Core {
             }
         }
     }
+}
+
+/// Ports published at 127.0.0.1 lead over the bridge.
+fn allow_loopback(bridge: &str) -> std::io::Result<()> {
+    sysctl::set(&format!("net/ipv4/conf/{bridge}/route_localnet"), "1")
 }
 
 /// What a veth carries changes at its inner end first: else nobody would see

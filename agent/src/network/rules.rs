@@ -3,7 +3,8 @@
 //! Invariants: a client's address is kept, except where the answer would not
 //! find its way back through this node (a container that reaches its own
 //! bridge's published port, and loopback); nothing enters a bridge from
-//! outside but answers and published ports; nothing leaves an internal one.
+//! outside but answers and published ports; nothing leaves an internal one; no
+//! container speaks VXLAN to a node.
 
 use super::nft::{Base, Chain, ChainType, Expression, Family, Hook, Prefix, Protocol, Ruleset};
 use super::shape::{Carrier, Shape};
@@ -37,8 +38,8 @@ pub(super) struct Published {
     pub(super) targets: Vec<(IpAddr, u16)>,
 }
 
-/// The table of the node's own namespace.
-pub(super) fn node(shapes: &[&Shape], published: &[Published]) -> Ruleset {
+/// The table of the node's own namespace. `tunnels`: the UDP port of VXLAN, in a swarm.
+pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u16>) -> Ruleset {
     let bridges: Vec<&Shape> = shapes
         .iter()
         .copied()
@@ -90,7 +91,14 @@ pub(super) fn node(shapes: &[&Shape], published: &[Published]) -> Ruleset {
                 ChainType::Filter,
                 Hook::Forward,
                 PRIORITY_FILTER,
-                forward(&bridges),
+                forward(&bridges, tunnels),
+            ),
+            base(
+                "input",
+                ChainType::Filter,
+                Hook::Input,
+                PRIORITY_FILTER,
+                forged_frames(&bridges, tunnels, false),
             ),
         ],
     }
@@ -270,7 +278,24 @@ fn to_ingress(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     subnets.map(|subnet| rule(subnet.prefix)).collect()
 }
 
-fn forward(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
+/// VXLAN believes whoever reaches its port, at any address of any node: a container
+/// could put frames on networks that it is not on. Over an operator's own bridge
+/// those of real nodes may come.
+fn forged_frames(bridges: &[&Shape], port: Option<u16>, leave: bool) -> Vec<Vec<Expression>> {
+    let rule = |shape: &&Shape| {
+        let mut rule = vec![
+            Expression::Protocol(Protocol::Udp),
+            Expression::DestinationPort(port.filter(|_| !shape.is_foreign)?),
+            Expression::InputIs(shape.bridge.clone()),
+        ];
+        rule.extend(leave.then(|| Expression::OutputIsNot(shape.bridge.clone())));
+        rule.push(Expression::Drop);
+        Some(rule)
+    };
+    bridges.iter().filter_map(rule).collect()
+}
+
+fn forward(bridges: &[&Shape], tunnels: Option<u16>) -> Vec<Vec<Expression>> {
     let leaving = |shape: &&Shape| {
         vec![
             Expression::InputIs(shape.bridge.clone()),
@@ -290,6 +315,7 @@ fn forward(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     rules.extend(internal().map(entering));
     rules.push(vec![Expression::Established, Expression::Accept]);
     rules.push(vec![Expression::Redirected, Expression::Accept]);
+    rules.extend(forged_frames(bridges, tunnels, true));
     // By this one clients come in, and nobody goes out.
     rules.extend(bridges.iter().filter(|s| s.is_ingress).map(leaving));
     rules.extend(bridges.iter().filter(|s| !s.internal).map(entering));
@@ -332,7 +358,7 @@ mod tests {
     #[test]
     fn an_internal_bridge_has_no_way_out() {
         let shapes = [bridge("aaaaaaaaaaaa", "10.0.0.0/24", true)];
-        let ruleset = node(&shapes.iter().collect::<Vec<_>>(), &[]);
+        let ruleset = node(&shapes.iter().collect::<Vec<_>>(), &[], None);
         let forward = chain(&ruleset, "forward");
         assert_eq!(forward.rules[0].last(), Some(&Expression::Drop));
         assert_eq!(forward.rules[1].last(), Some(&Expression::Drop));
@@ -351,7 +377,7 @@ mod tests {
             published("0.0.0.0", &[]),
             published("2001:db8::1", &["10.0.0.2"]),
         ];
-        let ruleset = node(&[], &ports);
+        let ruleset = node(&[], &ports, None);
         let rules = &chain(&ruleset, PUBLISHED).rules;
         assert_eq!(rules.len(), 3, "and one that leaves ::1 alone");
         assert_eq!(
@@ -362,7 +388,11 @@ mod tests {
 
     #[test]
     fn several_backends_are_balanced() {
-        let ruleset = node(&[], &[published("0.0.0.0", &["10.0.0.2", "10.0.0.3"])]);
+        let ruleset = node(
+            &[],
+            &[published("0.0.0.0", &["10.0.0.2", "10.0.0.3"])],
+            None,
+        );
         let rule = chain(&ruleset, PUBLISHED).rules[0].clone();
         assert!(matches!(rule.last(), Some(Expression::RedirectToAny(t)) if t.len() == 2));
     }

@@ -17,7 +17,7 @@ pub(super) mod option {
     pub(in crate::network) const MASQUERADE: &str =
         "com.docker.network.bridge.enable_ip_masquerade";
     pub(in crate::network) const HOST_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
-    pub(in crate::network) const MTU: &str = "com.docker.network.driver.mtu";
+    pub(in crate::network) const MTU: &str = skep_control::model::MTU_OPTION;
 }
 
 /// The name of the default bridge's link.
@@ -57,6 +57,8 @@ pub(super) struct Subnet {
 pub(super) struct Shape {
     pub(super) carrier: Carrier,
     pub(super) bridge: String,
+    /// The bridge is the operator's, and was there before the network.
+    pub(super) is_foreign: bool,
     pub(super) mac: [u8; 6],
     pub(super) mtu: u32,
     pub(super) subnets: Vec<Subnet>,
@@ -118,6 +120,7 @@ pub(super) fn shape(record: &NetworkRecord) -> Shape {
             _ => Carrier::Bridge,
         },
         bridge: bridge.unwrap_or_else(|| format!("br-{}", id.get(..12).unwrap_or(id))),
+        is_foreign: false,
         mac: mac_of(id),
         mtu: spec
             .options

@@ -5,6 +5,7 @@
 //! streets (clients outside) are further namespaces. Everything goes with the
 //! threads and the temporary folder, also when a test panics.
 
+mod apart;
 mod balance;
 mod carried;
 mod ingress;

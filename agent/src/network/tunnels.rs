@@ -68,7 +68,16 @@ impl Core {
         if let Some(mac) = self.tunnels.mac(&record.id) {
             shape.mac = mac;
         }
+        shape.is_foreign = self.foreign_bridges.contains(&shape.bridge);
         shape
+    }
+
+    /// The UDP port of VXLAN; `None` outside of a swarm.
+    pub(super) fn tunnel_port(&self) -> Option<u16> {
+        self.tunnels.here.as_ref().map(|_| match self.tunnels.port {
+            0 => PORT,
+            port => port,
+        })
     }
 
     /// The addresses of a network's bridge.
@@ -93,7 +102,7 @@ impl Core {
         realised: &[(String, Shape)],
         found: &Found,
     ) -> Vec<WantedTunnel> {
-        let Some(here) = &self.tunnels.here else {
+        let (Some(here), Some(port)) = (&self.tunnels.here, self.tunnel_port()) else {
             return Vec::new();
         };
         let local = self.tunnels.local(found);
@@ -102,10 +111,7 @@ impl Core {
         let local = local.or_else(|| here.data_path.is_ipv6().then_some(any));
         let vxlan = |shape: &Shape| Vxlan {
             vni: shape.vni,
-            port: match self.tunnels.port {
-                0 => PORT,
-                port => port,
-            },
+            port,
             local,
             is_open: false,
             answers: true,
@@ -224,7 +230,8 @@ impl Core {
         self.reconcile_returns(true);
         self.repair_tables();
         self.take_left_ports();
-        self.apply_firewall()
+        self.apply_firewall()?;
+        self.repair_ways()
     }
 }
 

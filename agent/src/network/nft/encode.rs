@@ -206,6 +206,7 @@ fn chain(table: &str, chain: &Chain) -> Message {
     {
         let number = match hook {
             Hook::Prerouting => 0,
+            Hook::Input => 1,
             Hook::Forward => 2,
             Hook::Output => 3,
             Hook::Postrouting => 4,

@@ -29,6 +29,7 @@ pub(super) enum Hook {
     Forward,
     Output,
     Postrouting,
+    Input,
 }
 
 /// What a base chain does.

@@ -1,11 +1,39 @@
 //! What somebody else's hand takes away from an overlay, or puts there.
 
 use super::super::entries::Entry;
-use super::super::links::{Link, Vxlan};
+use super::super::links::{Link, Vxlan, encoded};
 use super::super::plug::Plug;
 use super::overlay::*;
 use super::*;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+#[test]
+fn the_ways_to_a_bridge_are_put_back() {
+    two_nodes(1500, |one, _| {
+        tells(one, "one", front_and_back(V4));
+        serves(one, "a", &[("front", "10.0.1.5")]);
+        one.run(|lab| {
+            let reaches = || TcpStream::connect("10.0.1.5:80").is_ok();
+            assert!(reaches());
+            let setting = "/proc/sys/net/ipv4/conf/br-front0123456/route_localnet";
+            std::fs::write(setting, "0").unwrap();
+            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(Ipv4Addr::new(10, 0, 1, 0), 24)
+                .scope(RouteScope::Link)
+                .protocol(RouteProtocol::Kernel);
+            let remove = encoded(&RouteNetlinkMessage::DelRoute(route.build()), 0);
+            Links::open().unwrap().send(&[remove]).unwrap();
+            assert!(!reaches());
+            lab.core().repair().unwrap();
+            assert!(reaches());
+            assert_eq!(std::fs::read_to_string(setting).unwrap().trim(), "1");
+        });
+    });
+}
 
 #[test]
 fn what_somebody_takes_away_is_put_back_and_nothing_else_is_touched() {
