@@ -58,6 +58,17 @@ fn programs_are_shared_and_other_files_where_that_is_asked_for() {
 }
 
 #[test]
+fn a_file_with_very_many_names_gets_no_more() {
+    let (folder, store) = store();
+    let files = || Tar::new().file("a", program());
+    let first = version(&store, "1", files()).join("a");
+    for number in 0..10_000 {
+        fs::hard_link(&first, folder.path().join(format!("name{number}"))).unwrap();
+    }
+    assert_eq!(links(&version(&store, "2", files()), "a"), 1);
+}
+
+#[test]
 fn a_file_that_differs_in_one_byte_is_its_own() {
     for at in [4, 200_000, program().len() - 1] {
         let (_folder, store) = store();

@@ -30,6 +30,9 @@ const FILE_BYTES_MIN: u64 = 4 << 10;
 const LAYERS_MAX: usize = 64;
 /// Files that one layer shares: some 2 MB of memory.
 const FILES_MAX: usize = 100_000;
+/// Names that a file may have and get more: ext4 allows 65,000, and an image that
+/// takes nearly all of them must not keep the next from its own.
+const LINKS_MAX: u64 = 10_000;
 /// What programs and libraries begin with.
 const ELF: [u8; 4] = *b"\x7fELF";
 
@@ -96,6 +99,7 @@ impl Twin {
         let file = File::from(rustix::fs::openat(&folder, name, flags, Mode::empty()).ok()?);
         let about = file.metadata().ok()?;
         let is_alike = about.len() == member.size
+            && about.nlink() < LINKS_MAX
             && (about.uid(), about.gid()) == (member.uid, member.gid)
             && about.mode() & 0o7777 == member.mode
             && (about.mtime(), about.mtime_nsec()) == member.modified

@@ -362,15 +362,14 @@ impl Tree {
             return Err(wrong("it is a folder"));
         }
         let link = || rustix::fs::linkat(&from, last.as_slice(), parent, name, AtFlags::empty());
-        if link() == Err(Errno::EXIST) {
-            if is_same(from.as_fd(), &last, parent, name) {
-                return Ok(());
-            }
-            replacing(parent, name, link).map_err(|e| wrong(&e.message))?;
-        } else if !is_same(from.as_fd(), &last, parent, name) {
-            return Err(wrong("no such file in this layer"));
+        match link() {
+            Ok(()) => Ok(()),
+            Err(Errno::EXIST) if is_same(from.as_fd(), &last, parent, name) => Ok(()),
+            Err(Errno::EXIST) => replacing(parent, name, link).map_err(|e| wrong(&e.message)),
+            Err(Errno::NOENT) => Err(wrong("no such file in this layer")),
+            // Not the archive's fault, as when the card is full.
+            Err(other) => Err(other.into()),
         }
-        Ok(())
     }
 
     fn defer(&mut self, place: Place, modified: (i64, i64)) {
