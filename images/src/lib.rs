@@ -36,6 +36,7 @@ pub mod registry;
 mod store;
 mod unpack;
 
+pub use archive::Layout;
 pub use compression::plain;
 pub use config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
 pub use digest::Digest;

@@ -80,6 +80,10 @@ fn archives_of_every_form_are_the_same_image() {
         let ran = shop.docker(&["load", "-i", &shop.path(file)]);
         assert!(ran.ok().contains(said), "{file}: {ran}");
     }
+    let folder = shop.board.skep(&["load", "-i", &shop.path("L")]);
+    assert_eq!(folder.ok(), "Loaded image: l:web");
+    let other = shop.board.skep(&["load", "-i", &shop.path("L/blobs")]);
+    other.refuses("is no OCI layout: index.json");
     let ids = shop.docker(&["images", "-q", "--no-trunc", "form/*"]);
     let mut ids = ids.lines();
     assert_eq!(ids.len(), 3, "three names: {ids:?}");
@@ -133,6 +137,14 @@ fn keeps_images(client: Client) {
     assert_eq!(names(&[]), ["localhost:5000/team/web:latest", "web:1"]);
     assert_eq!(names(&["-f", "reference=web"]), ["web:1"]);
     say(&["rmi", &id[..19]]).refuses("image is referenced in multiple repositories");
+    shop.board.load("busybox");
+    say(&["create", "--name", "user", "busybox", "echo", "whole"]).ok();
+    say(&["rmi", "busybox"]).refuses("is using its referenced image");
+    say(&["rmi", "-f", "busybox"]).ok();
+    say(&["image", "prune", "-f"]).ok();
+    assert_eq!(say(&["start", "-a", "user"]).ok(), "whole");
+    say(&["rm", "user"]).ok();
+    say(&["image", "prune", "-f"]).ok();
 
     let tar = shop.path("saved.tar");
     say(&["save", "-o", &tar, "web:1", "localhost:5000/team/web"]).ok();

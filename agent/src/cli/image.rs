@@ -6,8 +6,10 @@ pub(super) use list::{LISTING, rows};
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 
 use hyper::Method;
+use skep_images::Layout;
 
 use super::command::{Arity, Command, Invocation};
 use super::exit::{self, Exit, Outcome};
@@ -179,6 +181,7 @@ fn platform_json(platform: &str) -> String {
 
 fn load(inv: &Invocation) -> Outcome {
     let input = inv.flags.str("input");
+    let mut packing = None;
     let tar: Box<dyn io::Read + Send> = if input.is_empty() {
         if rustix::termios::isatty(io::stdin()) {
             return Err(Exit::failure(
@@ -186,6 +189,10 @@ fn load(inv: &Invocation) -> Outcome {
             ));
         }
         Box::new(io::stdin())
+    } else if Path::new(input).is_dir() {
+        let (layout, (reader, writer)) = (Layout::open(Path::new(input))?, io::pipe()?);
+        packing = Some(std::thread::spawn(move || layout.pack(writer)));
+        Box::new(reader)
     } else {
         Box::new(open(input)?)
     };
@@ -198,8 +205,15 @@ fn load(inv: &Invocation) -> Outcome {
     );
     let response = inv
         .client
-        .request(Method::POST, &query.on("/images/load"), Upload::Tar(tar))?;
-    progress::show(response, false)
+        .request(Method::POST, &query.on("/images/load"), Upload::Tar(tar));
+    let loaded = response
+        .map_err(Exit::from)
+        .and_then(|it| progress::show(it, false));
+    // The node knows only that a blob lacks, not why.
+    if let Some(Ok(Err(why))) = packing.filter(|it| it.is_finished()).map(|it| it.join()) {
+        exit::warn(&why.message);
+    }
+    loaded
 }
 
 fn images(inv: &Invocation) -> Outcome {

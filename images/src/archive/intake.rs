@@ -1,4 +1,4 @@
-//! The files of an archive or folder become blobs under their digests, and a
+//! The files of an archive become blobs under their digests, and a
 //! list says which path had which. Order does not matter, memory is constant,
 //! and a file named by a digest must have it.
 
@@ -8,12 +8,11 @@ use crate::{
     error::{Error, Result},
     store::{Inner, Lease, Stored},
     unpack::{
-        root::{Root, clean},
+        root::clean,
         stream::{Bounds, each_member, skip},
     },
 };
-use rustix::fs::{Dir, FileType, Mode, OFlags};
-use std::{collections::BTreeMap, fs::File, io::Read, os::fd::AsFd, path::Path};
+use std::{collections::BTreeMap, io::Read};
 
 /// Links followed to find one file: old Docker chains none of them.
 const LINKS_MAX: usize = 8;
@@ -98,37 +97,6 @@ pub(crate) fn from_stream(
         Ok(())
     })?;
     skip(&mut bytes)?;
-    Ok(contents)
-}
-
-/// Reads an OCI layout's folder. Links are not followed.
-pub(crate) fn from_folder(lease: &mut Lease, folder: &Path) -> Result<Contents> {
-    let within = |e: Error| e.within(folder.display());
-    let root = Root::open(folder).map_err(within)?;
-    let mut contents = Contents::default();
-    for sub in ["", BLOB_FOLDER] {
-        let Ok(fd) = root.folder_without_links(&clean(sub.as_bytes())?) else {
-            continue;
-        };
-        for entry in Dir::read_from(&fd)? {
-            let entry = entry?;
-            let path = format!("{sub}{}", entry.file_name().to_string_lossy());
-            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            let Ok(file) = rustix::fs::openat(fd.as_fd(), entry.file_name(), flags, Mode::empty())
-            else {
-                continue;
-            };
-            let mode = rustix::fs::fstat(&file)?.st_mode;
-            if FileType::from_raw_mode(mode) == FileType::RegularFile {
-                let entry = |e: Error| e.within(format_args!("entry {path:?}"));
-                let expected = promised(&path).map_err(entry)?;
-                let stored = lease
-                    .write(&mut File::from(file), expected)
-                    .map_err(entry)?;
-                contents.files.insert(path, stored);
-            }
-        }
-    }
     Ok(contents)
 }
 

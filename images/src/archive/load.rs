@@ -25,7 +25,6 @@ use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,
-    path::Path,
     sync::Arc,
 };
 
@@ -56,20 +55,7 @@ pub(crate) fn load_stream(
 ) -> Result<Vec<Loaded>> {
     let mut lease = Lease::new(inner);
     let contents = intake::from_stream(inner, &mut lease, from)?;
-    finish(inner, &mut lease, &contents, None, progress)
-}
-
-pub(crate) fn load_folder(
-    inner: &Arc<Inner>,
-    folder: &Path,
-    progress: &mut dyn FnMut(LoadProgress),
-) -> Result<Vec<Loaded>> {
-    let mut lease = Lease::new(inner);
-    let contents = intake::from_folder(&mut lease, folder)?;
-    let base = folder
-        .file_name()
-        .map(|name| name.to_string_lossy().to_lowercase());
-    finish(inner, &mut lease, &contents, base.as_deref(), progress)
+    finish(inner, &mut lease, &contents, progress)
 }
 
 /// Makes images of what an archive's files say; all appear at once.
@@ -77,10 +63,9 @@ pub(crate) fn finish(
     inner: &Arc<Inner>,
     lease: &mut Lease,
     contents: &Contents,
-    base: Option<&str>,
     progress: &mut dyn FnMut(LoadProgress),
 ) -> Result<Vec<Loaded>> {
-    let mut incoming = read_layout(inner, lease, contents, base)?;
+    let mut incoming = read_layout(inner, lease, contents)?;
     read_saved(inner, lease, contents, &mut incoming)?;
     if incoming.is_empty() {
         return Err(Error::invalid(
@@ -189,12 +174,7 @@ pub(crate) fn unpack_variant(
 }
 
 /// `index.json`: each entry is an image, or an index of its variants.
-fn read_layout(
-    inner: &Inner,
-    lease: &mut Lease,
-    contents: &Contents,
-    base: Option<&str>,
-) -> Result<Vec<Incoming>> {
+fn read_layout(inner: &Inner, lease: &mut Lease, contents: &Contents) -> Result<Vec<Incoming>> {
     let Some(index) = contents.find("index.json") else {
         return Ok(Vec::new());
     };
@@ -206,7 +186,7 @@ fn read_layout(
         .iter()
         .filter(|descriptor| descriptor.is_image())
     {
-        let name = name_of(descriptor, base)?;
+        let name = name_of(descriptor, None)?;
         let same = |one: &&mut Incoming| one.record.target.digest == descriptor.digest;
         if let Some(known) = incoming.iter_mut().find(same) {
             known.names.extend(name);

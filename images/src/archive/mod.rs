@@ -3,11 +3,13 @@
 //! `load` then reads what the files say and makes images of them. What is kept
 //! is the store's; it knows nothing of archives.
 
+mod folder;
 mod import;
 mod intake;
 mod load;
 mod save;
 
+pub use folder::Layout;
 pub(crate) use intake::Contents;
 pub(crate) use load::{Saved, finish, layer_type, name_of};
 pub(crate) use save::parts;
@@ -18,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::platform::Platform;
 use crate::store::{ImportOptions, Lease, LoadProgress, Loaded, Store, find_id, lock, note_layers};
 use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 impl Store {
     /// Reads an archive: `docker save`'s, old or new, or an OCI layout's,
@@ -29,15 +31,6 @@ impl Store {
         progress: &mut dyn FnMut(LoadProgress),
     ) -> Result<Vec<Loaded>> {
         load::load_stream(&self.inner, &mut from, progress)
-    }
-
-    /// Reads an OCI layout from a folder.
-    pub fn load_folder(
-        &self,
-        from: &Path,
-        progress: &mut dyn FnMut(LoadProgress),
-    ) -> Result<Vec<Loaded>> {
-        load::load_folder(&self.inner, from, progress)
     }
 
     /// Writes the named images as one archive that `docker load` accepts: an

@@ -371,7 +371,7 @@ impl Arrival<'_> {
         let images = match index.manifests.iter().all(|link| is_stack(&link)) {
             // A stack may need nothing that is not in the base.
             true => Vec::new(),
-            false => archive::finish(self.inner, self.lease, &self.contents, None, &mut |at| {
+            false => archive::finish(self.inner, self.lease, &self.contents, &mut |at| {
                 progress(Step::Unpack, at);
             })?,
         };

@@ -339,7 +339,7 @@ impl Fetch {
         let mut contents = Contents::default();
         let index = self.lease.write(&mut index.as_slice(), None)?;
         contents.put("index.json", index);
-        let loaded = archive::finish(&self.inner, &mut self.lease, &contents, None, progress)?;
+        let loaded = archive::finish(&self.inner, &mut self.lease, &contents, progress)?;
         let layers = manifest.layers.iter().map(|layer| layer.digest);
         let layers: BTreeSet<Digest> = layers.chain(diff_ids).collect();
         self.inner

@@ -122,6 +122,7 @@ impl Store {
                 Ok(Distribution {
                     descriptor: target,
                     platforms,
+                    is_cached: false,
                 })
             });
         told.map_err(|error| in_words(&name, error))
@@ -309,13 +310,7 @@ impl Pull<'_, '_> {
                 });
             }
         };
-        archive::finish(
-            &self.store.inner,
-            &mut self.lease,
-            &contents,
-            None,
-            unpacked,
-        )?;
+        archive::finish(&self.store.inner, &mut self.lease, &contents, unpacked)?;
         for link in &manifest.layers {
             let _ = self.tell(Step::Done, link, link.size);
         }

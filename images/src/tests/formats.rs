@@ -114,7 +114,12 @@ fn layers_of_every_packing_from_tar_and_folder() {
     let path = folder.path().join("app");
     layout.index[0]["annotations"]["org.opencontainers.image.ref.name"] = json!("v1");
     layout.write(&path);
-    let loaded = other.load_folder(&path, &mut |_| {}).unwrap();
+    let mut packed = Vec::new();
+    crate::Layout::open(&path)
+        .unwrap()
+        .pack(&mut packed)
+        .unwrap();
+    let loaded = load(&other, &packed).unwrap();
     assert_eq!(loaded[0].name.as_deref(), Some("app:v1"));
     // In a tar a bare tag says of nothing what it is a tag of.
     let unnamed = load(&store, &layout.tar()).unwrap();

@@ -1,0 +1,88 @@
+//! An OCI layout's folder, as the archive that a node loads.
+
+use super::load::name_of;
+use crate::{
+    error::{Error, Result},
+    manifest::{DOCUMENT_BYTES_MAX, Index, NAME_ANNOTATION},
+};
+use std::{
+    fs::{self, File},
+    io::{self, Read, Write},
+    path::Path,
+};
+
+const INDEX: &str = "index.json";
+const BLOBS: &str = "blobs/sha256";
+
+/// A layout's folder whose index reads.
+pub struct Layout {
+    index: Vec<u8>,
+    blobs: fs::ReadDir,
+}
+
+impl Layout {
+    /// Images that it names by a tag alone get the folder's name before that.
+    ///
+    /// # Errors
+    /// The folder is no layout.
+    pub fn open(folder: &Path) -> Result<Self> {
+        let absent = |what: &str, e: io::Error| {
+            let folder = folder.display();
+            Error::invalid(format!("the folder {folder} is no OCI layout: {what}: {e}"))
+        };
+        let mut text = Vec::new();
+        File::open(folder.join(INDEX))
+            .and_then(|file| file.take(DOCUMENT_BYTES_MAX).read_to_end(&mut text))
+            .map_err(|e| absent(INDEX, e))?;
+        let mut index = Index::parse(&text).map_err(|e| e.within(INDEX))?;
+        let whole = folder.canonicalize()?;
+        let base = whole
+            .file_name()
+            .map(|it| it.to_string_lossy().to_lowercase());
+        for link in index.manifests.iter_mut().filter(|link| link.is_image()) {
+            if let Some(name) = name_of(link, base.as_deref())? {
+                link.annotations
+                    .insert(NAME_ANNOTATION.into(), name.to_string());
+            }
+        }
+        Ok(Self {
+            index: serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?,
+            blobs: fs::read_dir(folder.join(BLOBS)).map_err(|e| absent(BLOBS, e))?,
+        })
+    }
+
+    /// Writes it as a tar.
+    ///
+    /// # Errors
+    /// A blob cannot be read, or `to` takes no more.
+    pub fn pack(self, to: impl Write) -> Result<()> {
+        let mut tar = tar::Builder::new(to);
+        let mut add = |name: &Path, size: u64, content: &mut dyn Read| {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(size);
+            header.set_mode(0o644);
+            header.set_uid(0);
+            header.set_gid(0);
+            tar.append_data(&mut header, name, content.take(size))
+        };
+        add(
+            INDEX.as_ref(),
+            self.index.len() as u64,
+            &mut &self.index[..],
+        )?;
+        for blob in self.blobs {
+            let blob = blob?;
+            let named = |e: io::Error| Error::from(e).within(blob.path().display());
+            let about = fs::metadata(blob.path()).map_err(named)?;
+            if about.is_file() {
+                let mut file = File::open(blob.path()).map_err(named)?;
+                add(
+                    &Path::new(BLOBS).join(blob.file_name()),
+                    about.len(),
+                    &mut file,
+                )?;
+            }
+        }
+        Ok(tar.finish()?)
+    }
+}
