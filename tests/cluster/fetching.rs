@@ -362,3 +362,17 @@ fn an_image_is_there_before_a_task_wants_it() {
     update("web:2").ok();
     workers_have("web:2");
 }
+
+#[test]
+fn a_worker_that_may_not_command_does_not_say_what_a_name_means() {
+    let mut cluster = Cluster::apart(2);
+    cluster[0].stop_agent();
+    cluster[0].flags(&["--no-worker-requests"]);
+    cluster[0].start_agent();
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    cluster.sees(0, 1, "ready", |node| node.status == "Ready");
+    cluster[1].load("web1");
+    let told = cluster[0].skep(&["image", "prefetch", "web:1"]);
+    told.refuses("--no-worker-requests has no worker asked");
+}

@@ -124,6 +124,10 @@ pub struct ImportOptions {
 pub struct Distribution {
     pub descriptor: Descriptor,
     pub platforms: Vec<Platform>,
+    /// The name is here only because a task's image came from its registry, where it
+    /// may lead to another by now.
+    #[serde(default)]
+    pub is_cached: bool,
 }
 
 /// What the store takes on disk, for `system df`.

@@ -186,7 +186,12 @@ impl Store {
                 }
             }
         }
+        let moves = name
+            .parse::<Reference>()
+            .ok()
+            .filter(|name| name.digest.is_none());
         Ok(Distribution {
+            is_cached: moves.is_some_and(|name| record.is_cached_of(&name)),
             descriptor: record.target,
             platforms,
         })

@@ -69,6 +69,23 @@ impl Store {
         })
     }
 
+    /// Whether an image, by what its tags point to, came for a task from the registry
+    /// that the name says; `None`: it is not here.
+    #[must_use]
+    pub fn is_cached(&self, target: &Digest, name: &crate::Reference) -> Option<bool> {
+        let state = lock(&self.inner.state);
+        Some(state.table.records.get(target)?.is_cached_of(name))
+    }
+
+    /// Says of one that another node gave that it is of that registry.
+    pub fn came_from_registry(&self, target: &Digest, name: &crate::Reference) -> Result<()> {
+        self.inner.commit(|table, _| {
+            if let Some(record) = table.records.get_mut(target) {
+                record.repositories.insert(name.repository());
+            }
+        })
+    }
+
     /// Whether an image is here, by what its tags point to, and a person has
     /// brought it.
     #[must_use]

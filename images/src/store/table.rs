@@ -73,6 +73,14 @@ pub(crate) struct Record {
     pub(crate) came_by_itself: bool,
 }
 
+impl Record {
+    /// Whether it came for a task from the registry that the name says, to this node
+    /// or by way of another.
+    pub(crate) fn is_cached_of(&self, name: &crate::Reference) -> bool {
+        self.came_by_itself && self.repositories.contains(&name.repository())
+    }
+}
+
 /// Where a canonical name leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tagged {

@@ -2,11 +2,12 @@
 //! it, so that a rollout over slow links waits for none.
 
 use super::ask;
+use super::registry::resolve;
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply};
 use crate::api::router::{Place, Router};
 use crate::backend::Backend;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use skep_control::engine::Contact;
 use skep_control::model::{self, NodeDescription, Placement};
@@ -42,18 +43,11 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
             "no node meets these constraints and takes tasks",
         ));
     }
-    let name = reference.familiar();
-    let (named, is_elsewhere) = match node.image_named(&name).await {
-        Err(absent) if matches!(absent.kind, Kind::NotFound | Kind::Unavailable) => {
-            let login = login.clone();
-            let told = ask(&node, move |store| {
-                store.ask_registry(&name, login.as_ref())
-            });
-            let why = |why: Error| Error::not_found(format!("{absent}: {why}"));
-            (told.await.map_err(why)?, true)
-        }
-        named => (named?, false),
-    };
+    let named = resolve(&node, reference.familiar(), login.clone()).await;
+    let (named, is_elsewhere) = named.map_err(|(absent, registry)| match registry {
+        Some(why) => Error::not_found(format!("{absent}: {why}")),
+        None => absent,
+    })?;
     let platforms = named.platforms.iter().map(|of| model::Platform {
         architecture: of.architecture.clone(),
         os: of.os.clone(),

@@ -13,7 +13,7 @@ use crate::backend::Backend;
 use crate::error::{Error, Kind, Result};
 use serde_json::{Value, json};
 use skep_images::registry::{Login, Pulled, Pushed, Step, Transfer};
-use skep_images::{Digest, Platform, Reference, Store};
+use skep_images::{Digest, Distribution, Platform, Reference, Store};
 use smol::channel::{Receiver, bounded};
 use smol::future::{or, pending};
 use std::cell::Cell;
@@ -53,17 +53,39 @@ async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     ))
 }
 
+/// Where a name leads, and whether only its registry has that. A registry is asked
+/// about what no node has, and about what nodes have only as its copy: that one is
+/// taken when it does not answer.
+///
+/// # Errors
+/// The nodes', and the registry's if it was asked.
+pub(super) async fn resolve<B: Backend>(
+    node: &B,
+    name: String,
+    login: Option<Login>,
+) -> std::result::Result<(Distribution, bool), (Error, Option<Error>)> {
+    let here = match node.image_named(&name).await {
+        Ok(here) if !here.is_cached => return Ok((here, false)),
+        Err(error) if !matches!(error.kind, Kind::NotFound | Kind::Unavailable) => {
+            return Err((error, None));
+        }
+        here => here,
+    };
+    let there = ask(node, move |store| store.ask_registry(&name, login.as_ref()));
+    match (here, there.await) {
+        (Ok(here), Ok(there)) if here.descriptor.digest == there.descriptor.digest => {
+            Ok((here, false))
+        }
+        (_, Ok(there)) => Ok((there, true)),
+        (Ok(here), Err(_)) => Ok((here, false)),
+        (Err(absent), Err(why)) => Err((absent, Some(why))),
+    }
+}
+
 async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (name, login) = (call.param("name").to_owned(), call.login()?);
-    let told = match call.node.image_named(&name).await {
-        Err(absent) if matches!(absent.kind, Kind::NotFound | Kind::Unavailable) => {
-            ask(&call.node, move |store| {
-                store.ask_registry(&name, login.as_ref())
-            })
-            .await?
-        }
-        told => told?,
-    };
+    let told = resolve(&call.node, name, login).await;
+    let (told, _) = told.map_err(|(absent, registry)| registry.unwrap_or(absent))?;
     Ok(reply::json(&json!({
         "Descriptor": told.descriptor,
         "Platforms": told.platforms,

@@ -251,8 +251,8 @@ impl Swarm {
         let store = self.0.images.store.clone();
         let named = reference.tagged();
         let familiar = named.familiar();
-        let fetch =
-            crate::threads::unblock(move || store.fetch(target, Some(named), platform)).await;
+        let called = Some(named.clone());
+        let fetch = crate::threads::unblock(move || store.fetch(target, called, platform)).await;
         let shared: Shared = Arc::new(Mutex::new(fetch));
         // Dropped after all others.
         let _last = EndsElsewhere::new(shared.clone());
@@ -278,7 +278,12 @@ impl Swarm {
             };
             self.0.images.tell(key, &Came::Moves(at));
         }
+        let is_cached = self.is_cached(&sources, target, &named).await;
         with(&fetch, |fetch| fetch.finish(&mut |_| {})).await?;
+        if is_cached {
+            let store = self.0.images.store.clone();
+            crate::threads::unblock(move || store.came_from_registry(&target, &named)).await?;
+        }
         log::info!("image {familiar} came from other nodes");
         Ok(())
     }

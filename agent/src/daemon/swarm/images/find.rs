@@ -9,7 +9,7 @@ use skep_control::engine::{Contact, View};
 use skep_control::model::NodeId;
 use skep_control::share::keeper;
 use skep_control::wire::Kind;
-use skep_images::{Digest, Distribution};
+use skep_images::{Digest, Distribution, Reference};
 use smol::channel::bounded;
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +46,9 @@ impl Swarm {
             .spine
             .view(|view| (view.is_manager(), up(view)))
             .await;
-        let asked = match is_manager {
+        // Else a stolen worker would say what all others run under a name.
+        let doubts_workers = self.0.flags.no_worker_requests;
+        let asked = match is_manager && !doubts_workers {
             true => others,
             false => self.0.spine.view(managers).await,
         };
@@ -62,6 +64,11 @@ impl Swarm {
             .filter_map(|(_, json)| serde_json::from_slice(json).ok());
         most(told).ok_or_else(|| {
             let message = match is_manager {
+                true if doubts_workers => {
+                    format!(
+                        "{absent}: no manager has it, and --no-worker-requests has no worker asked"
+                    )
+                }
                 true if asked.is_empty() => absent.to_string(),
                 true => format!("{absent}: no other node that is up has it"),
                 // It may know one: workers hear only of what they are to run.
@@ -69,6 +76,19 @@ impl Swarm {
             };
             Error::not_found(message)
         })
+    }
+
+    /// Whether those who have an image have it from the registry that its name says.
+    pub(super) async fn is_cached(
+        &self,
+        holders: &[Contact],
+        image: Digest,
+        name: &Reference,
+    ) -> bool {
+        let name = name.to_string();
+        let question = Question::Cached { image, name };
+        let told = self.ask_all::<bool>(holders, &question, 1, NAMED).await;
+        told.first().is_some_and(|(_, is_cached)| *is_cached)
     }
 
     /// Who says that it has the image with that manifest or index, and others
@@ -170,14 +190,17 @@ impl Swarm {
 }
 
 /// What most nodes mean by a name, and of equals always the same: nodes that
-/// ask one after the other are to run the same image.
+/// ask one after the other are to run the same image. What somebody brought goes
+/// before what is left of a registry's.
 fn most(told: impl Iterator<Item = Distribution>) -> Option<Distribution> {
     let mut votes: BTreeMap<Digest, (usize, Distribution)> = BTreeMap::new();
     for one in told {
         let votes = votes.entry(one.descriptor.digest).or_insert((0, one));
         votes.0 += 1;
     }
-    let most = votes.into_values().max_by_key(|(votes, _)| *votes);
+    let most = votes
+        .into_values()
+        .max_by_key(|(votes, image)| (!image.is_cached, *votes));
     most.map(|(_, image)| image)
 }
 

@@ -73,6 +73,10 @@ impl Swarm {
                 let sample = crate::threads::unblock(move || store.sample(&content)).await;
                 within(TAKEN, say(stream, &sample)).await
             }
+            Question::Cached { image, name } => {
+                let look = move || store.is_cached(&image, &name.parse().ok()?);
+                within(ANSWER, say(stream, &crate::threads::unblock(look).await)).await
+            }
             Question::Bring(_) if from.role != NodeRole::Manager => {
                 Err(io::ErrorKind::PermissionDenied.into())
             }

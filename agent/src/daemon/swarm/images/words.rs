@@ -46,6 +46,8 @@ pub(super) enum Question {
     Pull { image: String, said: Said },
     /// Some of what is in a layer, by which others like it are found.
     Sample(Digest),
+    /// Whether an image came for a task from the registry that this name says.
+    Cached { image: Digest, name: String },
 }
 
 /// What a node has to give of a layer.
