@@ -241,9 +241,9 @@ fn images_of_every_tool_run_from_one_bundle() {
     dockerd.docker(&["tag", "busybox", "saved:1"]).ok();
     let saved = path("saved.tar");
     dockerd.docker(&["save", "-o", &saved, "saved:1"]).ok();
-    drop(dockerd);
+    dockerd.docker(&["tag", "busybox", "asked:1"]).ok();
 
-    let tools = ["skopeo", "umoci", "buildah", "built", "saved"];
+    let tools = ["skopeo", "umoci", "buildah", "built", "saved", "asked"];
     let idle = "command: [/bin/sleep, 1d], stop_signal: KILL";
     let services = tools.map(|tool| format!("  {tool}: {{image: '{tool}:1', {idle}}}\n"));
     let stack = format!("services:\n{}", services.concat());
@@ -251,11 +251,14 @@ fn images_of_every_tool_run_from_one_bundle() {
     let layouts = ["skopeo", "umoci", "buildah"].map(|name| format!("oci-layout:{}", path(name)));
     let archives = ["built.tar", "saved.tar"].map(|name| format!("docker-archive:{}", path(name)));
     let (stack, bundle) = (path("tools.yml"), path("tools.skep"));
-    let mut create = vec!["bundle", "create", &stack, "-o", &bundle];
+    let host = dockerd.host();
+    let mut create = vec!["-H", &host, "bundle", "create", &stack, "-o", &bundle];
     for from in layouts.iter().chain(&archives) {
         create.extend(["--from", from]);
     }
-    board.skep(&create).ok();
+    create.extend(["--from", "socket"]);
+    run_for(MAKING, Command::new(skep_tests::skep()).args(create)).ok();
+    drop(dockerd);
     board.skep(&["bundle", "deploy", &bundle]).ok();
     until("one of each runs", || {
         let running = board.docker(&["ps", "--format", "{{.Image}}"]).out;

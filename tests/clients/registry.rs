@@ -110,9 +110,7 @@ fn push_and_pull(client: Client) {
     let refused = board.client_with_input(client, &words, b"wrong");
     refused.refuses("401 Unauthorized");
     log_in(&board, client, &host);
-    let pushed = say(&["push", &web]);
-    let (_, digest) = pushed.ok().split_once("digest: ").expect("a digest");
-    let digest = digest.split(' ').next().expect("a word").to_owned();
+    let digest = digest_of(say(&["push", &web]).ok());
     let again = say(&["push", &web]);
     assert!(again.ok().contains("Layer already exists"), "{again}");
 
@@ -161,19 +159,76 @@ fn a_registry_is_known_by_its_certificate() {
     friend.docker(&["pull", &name]).ok();
 }
 
-#[test]
-fn a_services_login_goes_where_its_tasks_are() {
+/// A manager and a worker, and their registry.
+fn two_customers() -> (Cluster, Registry) {
     let mut cluster = Cluster::apart(2);
-    let lan = Arc::clone(cluster[0].lan());
-    let registry = Registry::start(&lan, false);
-    let host = registry.host();
+    let registry = Registry::start(cluster[0].lan(), false);
     for number in 0..2 {
         cluster[number].stop_agent();
-        cluster[number].flags(&["--insecure-registry", &host]);
+        cluster[number].flags(&["--insecure-registry", &registry.host()]);
         cluster[number].start_agent();
     }
     cluster.init();
     cluster.join(1, "worker").ok();
+    (cluster, registry)
+}
+
+/// Both boards have the older one, and one of them under that name.
+#[test]
+fn a_stack_follows_a_tag_that_moved_and_does_without_its_registry() {
+    let (cluster, registry) = two_customers();
+    let (host, maker) = (registry.host(), customer(&registry));
+    let image = format!("{host}/web:latest");
+    log_in(&maker, Client::Docker, &host);
+    log_in(&cluster[0], Client::Skep, &host);
+    let deploy = |name: &str| {
+        let how = "stop_signal: KILL, deploy: {mode: global}";
+        let stack = format!("services: {{web: {{image: '{image}', {how}}}}}");
+        let words = [
+            "stack",
+            "deploy",
+            "-d",
+            "--with-registry-auth",
+            "-c",
+            "-",
+            name,
+        ];
+        cluster[0]
+            .client_with_input(Client::Skep, &words, stack.as_bytes())
+            .ok();
+    };
+    let runs = |name: &str, digest: &str| {
+        let (filter, wanted) = (format!("name={name}_web"), format!("{image}@{digest}"));
+        let words = ["ps", "--no-trunc", "-f", &filter, "--format", "{{.Image}}"];
+        for number in 0..2 {
+            until(&format!("{wanted} runs"), || {
+                (cluster[number].docker(&words).ok() == wanted).then_some(())
+            });
+        }
+    };
+    let mut digest = String::new();
+    for (sample, own) in [("web1", "web:1"), ("web2", "web:2")] {
+        maker.load(sample);
+        maker.docker(&["tag", own, &image]).ok();
+        digest = digest_of(maker.docker(&["push", &image]).ok());
+        deploy("one");
+        runs("one", &digest);
+    }
+    drop(registry);
+    deploy("other");
+    runs("other", &digest);
+}
+
+/// Of what a push says.
+fn digest_of(said: &str) -> String {
+    let (_, digest) = said.split_once("digest: ").expect("a digest");
+    digest.split(' ').next().expect("a word").to_owned()
+}
+
+#[test]
+fn a_services_login_goes_where_its_tasks_are() {
+    let (cluster, registry) = two_customers();
+    let host = registry.host();
     let image = format!("{host}/busybox:1");
     cluster[0].load("busybox");
     cluster[0].docker(&["tag", "busybox", &image]).ok();
@@ -249,14 +304,13 @@ fn a_bundle_is_made_of_what_a_registry_has() {
     log_in(&board, Client::Skep, &host);
     board.skep(&["push", &image]).ok();
 
-    // Where the registry is, nobody needs a certificate, nor a node.
+    // Where the registry is, nobody needs a node.
     let folder = &registry.folder;
     let path = |name: &str| folder.join(name).display().to_string();
-    let own = format!("127.0.0.1:{PORT}");
-    let login = format!(r#"{{"auths": {{"{own}": {{"auth": "{LOGIN}"}}}}}}"#);
+    let login = format!(r#"{{"auths": {{"{host}": {{"auth": "{LOGIN}"}}}}}}"#);
     fs::write(path("config.json"), login).expect("a file can be written");
     let idle = "command: [sleep, 1d], stop_signal: KILL";
-    let stack = format!("services: {{idle: {{image: \"{own}/busybox:1\", {idle}}}}}");
+    let stack = format!("services: {{idle: {{image: \"{host}/busybox:1\", {idle}}}}}");
     fs::write(path("stack.yml"), stack).expect("a file can be written");
     let (skep, output) = (skep().display().to_string(), path("idle.skep"));
     let config = format!("DOCKER_CONFIG={}", folder.display());
@@ -265,18 +319,20 @@ fn a_bundle_is_made_of_what_a_registry_has() {
     ];
     let stack = path("stack.yml");
     let words = [&make[..], &["-o", &output, &stack]].concat();
+    assert_ne!(registry.board.run(&words).code, 0, "it has no certificate");
+    let words = [&words[..], &["--insecure-registry", &host]].concat();
     registry.board.run(&words).ok();
     board.docker(&["rmi", &image, "busybox"]).ok();
     let loaded = board.skep(&["load", "-i", &output]);
     assert!(
-        loaded.ok().contains(&format!("{own}/busybox:1")),
+        loaded.ok().contains(&format!("{host}/busybox:1")),
         "{loaded}"
     );
     board.docker(&["swarm", "init"]).ok();
     board.skep(&["bundle", "deploy", &output]).ok();
     until("its service runs", || {
         let running = board.docker(&["ps", "--format", "{{.Image}}"]).out;
-        running.contains(&own).then_some(())
+        running.contains(&host).then_some(())
     });
 }
 

@@ -1,7 +1,7 @@
 //! `bundle create`: a stack as it would be deployed from here, and its images,
 //! into one file.
 
-use super::node::Node;
+use super::node;
 use super::passphrase::{self, Secrets};
 use crate::cli::command::{Arity, Command, Invocation};
 use crate::cli::exit::{self, Exit, Outcome};
@@ -24,7 +24,9 @@ pub(super) const COMMAND: Command = Command::new(
         "\
 o output string Write to this file
 . platform list Images for these platforms only (os[/arch[/variant]])
-. from list Where images are: socket (the default), or an archive's file or layout's folder: docker-archive:PATH, oci-archive:PATH, oci-layout:PATH; or registry, for those that images' names say; repeatable
+. from list Where images are: socket (the default: skep's or Docker's), or an archive's file or layout's folder: docker-archive:PATH, oci-archive:PATH, oci-layout:PATH; or registry, for those that images' names say; repeatable
+. insecure-registry list A registry that is reached without a certificate
+. registry-mirror list Ask this mirror of Docker Hub first
 . base string Leave out layers that this earlier bundle brought
 . uncompressed bool Store layers uncompressed: the file is larger, and a later one with it as --base has only what changed in them
 . sign string Sign with the minisign secret key in this file
@@ -81,7 +83,7 @@ fn run(inv: &Invocation) -> Outcome {
         .map(|s| s.image.clone())
         .collect();
     let images: Vec<String> = images.into_iter().collect();
-    let sources = sources(inv)?;
+    let sources = sources(inv, &images)?;
     let recipe = Recipe {
         stack: text.as_bytes(),
         secrets: secrets.as_deref(),
@@ -166,18 +168,21 @@ fn config_text(file: &NewFile) -> Outcome<String> {
     })
 }
 
-fn sources(inv: &Invocation) -> Outcome<Vec<Box<dyn Source + '_>>> {
+fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn Source + 'a>>> {
     let given = inv.flags.list("from");
+    let socket = || node::source(inv, images, inv.flags.str("output"));
     if given.is_empty() {
-        return Ok(vec![Box::new(Node(inv))]);
+        return Ok(vec![socket()?]);
     }
-    let source = |text: &String| -> Outcome<Box<dyn Source + '_>> {
+    let source = |text: &String| -> Outcome<Box<dyn Source + 'a>> {
         let path = match text.split_once(':') {
-            None if text == "socket" => return Ok(Box::new(Node(inv))),
+            None if text == "socket" => return socket(),
             // What an archive is, it says itself.
             Some(("docker-archive" | "oci-archive" | "oci-layout" | "oci", path)) => path,
             None if text == "registry" => {
-                return Ok(Box::new(Remote::new(Registries::default(), &login)));
+                let mirrors = inv.flags.list("registry-mirror");
+                let registries = Registries::new(mirrors, inv.flags.list("insecure-registry"))?;
+                return Ok(Box::new(Remote::new(registries, &login)));
             }
             _ => text,
         };

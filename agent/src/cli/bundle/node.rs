@@ -1,13 +1,81 @@
-//! A node's images, for a bundle that is made of them.
+//! The images of a node, or of a dockerd, for a bundle that is made of them.
 
 use crate::cli::command::Invocation;
-use crate::cli::http::Fault;
+use crate::cli::exit::{Exit, Outcome};
+use crate::cli::http::{Fault, Query, Upload};
+use hyper::Method;
 use serde::Deserialize;
-use skep_images::bundle::Source;
+use skep_images::bundle::{Archive, Source};
 use skep_images::{Descriptor, Digest, Error, Reference, Result};
-use std::io::Read;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::AsRawFd as _;
 
-pub(super) struct Node<'a>(pub(super) &'a Invocation);
+/// Whoever answers at the socket. dockerd gives no single blobs: what it has of
+/// `images` is saved first, to a file without a name beside `output`.
+pub(super) fn source<'a>(
+    inv: &'a Invocation,
+    images: &[String],
+    output: &str,
+) -> Outcome<Box<dyn Source + 'a>> {
+    if inv.client.get("/version")?.text("Platform.Name") == "skep" {
+        return Ok(Box::new(Node(inv)));
+    }
+    let name = format!("the Docker at {}", inv.client.host());
+    let mut held = Vec::new();
+    for image in images {
+        // Without a tag it would save all that it has of that name.
+        let image = image.parse::<Reference>()?.tagged().familiar();
+        if there(inv.client.get_text(&format!("/images/{image}/json")))?.is_some() {
+            held.push(image);
+        }
+    }
+    if held.is_empty() {
+        return Ok(Box::new(Saved {
+            name,
+            archive: None,
+        }));
+    }
+    let query = held
+        .iter()
+        .fold(Query::new(), |query, image| query.with("names", image));
+    let mut saved = inv
+        .client
+        .request(Method::GET, &query.on("/images/get"), Upload::Nothing)?;
+    let path = format!("{output}.{}.saved", std::process::id());
+    let file = File::create_new(&path).and_then(|mut file| {
+        fs::remove_file(&path)?;
+        io::copy(&mut saved, &mut file).map(|_| file)
+    });
+    let file =
+        file.map_err(|e| Exit::failure(format!("what {name} saves, beside {output}: {e}")))?;
+    let archive = Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref());
+    let archive = Some(archive.map_err(|e| Exit::failure(format!("what {name} saves: {e}")))?);
+    Ok(Box::new(Saved { name, archive }))
+}
+
+/// What a dockerd has saved.
+struct Saved {
+    name: String,
+    /// `None`: it has none of the images.
+    archive: Option<Archive>,
+}
+
+impl Source for Saved {
+    fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
+        self.archive.as_ref().map_or(Ok(None), |it| it.find(name))
+    }
+
+    fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
+        self.archive.as_ref().map_or(Ok(None), |it| it.open(blob))
+    }
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+}
+
+struct Node<'a>(&'a Invocation);
 
 /// As much of `/distribution` as is needed.
 #[derive(Deserialize)]
@@ -29,9 +97,7 @@ impl Source for Node<'_> {
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
         let path = format!("/skep/v1/blobs/{blob}");
-        let method = hyper::Method::GET;
-        let nothing = crate::cli::http::Upload::Nothing;
-        let answer = there(self.0.client.request(method, &path, nothing))?;
+        let answer = there(self.0.client.request(Method::GET, &path, Upload::Nothing))?;
         Ok(answer.map(|answer| Box::new(answer) as Box<dyn Read>))
     }
 
