@@ -1,4 +1,5 @@
-//! Sizes, durations and shares of a CPU, as Docker's users write them.
+//! Sizes, durations and shares of a CPU, as Docker's users write them; and the order
+//! of names with numbers in them.
 
 /// Nanoseconds in a second.
 const SECOND: i64 = 1_000_000_000;
@@ -188,6 +189,28 @@ pub fn significant(value: f64, digits: usize) -> String {
     } else {
         text
     }
+}
+
+/// Sorts numbers in text by value.
+#[must_use]
+pub fn natural_key(text: &str) -> Vec<(u64, String)> {
+    let mut key: Vec<(u64, String)> = Vec::new();
+    let mut rest = text;
+    while !rest.is_empty() {
+        let word = rest
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(rest.len());
+        let digits = rest[word..]
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(rest.len() - word);
+        key.push((0, rest[..word].to_owned()));
+        key.push((
+            rest[word..word + digits].parse().unwrap_or(0),
+            String::new(),
+        ));
+        rest = &rest[word + digits..];
+    }
+    key
 }
 
 #[cfg(test)]

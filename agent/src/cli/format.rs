@@ -150,27 +150,6 @@ pub(super) fn join_host_port(host: &str, port: &str) -> String {
     }
 }
 
-/// Sorts numbers in text by value.
-pub(super) fn natural_key(text: &str) -> Vec<(u64, String)> {
-    let mut key: Vec<(u64, String)> = Vec::new();
-    let mut rest = text;
-    while !rest.is_empty() {
-        let word = rest
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(rest.len());
-        let digits = rest[word..]
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(rest.len() - word);
-        key.push((0, rest[..word].to_owned()));
-        key.push((
-            rest[word..word + digits].parse().unwrap_or(0),
-            String::new(),
-        ));
-        rest = &rest[word + digits..];
-    }
-    key
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

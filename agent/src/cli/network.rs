@@ -6,11 +6,11 @@ use super::command::{Arity, Command, Invocation};
 use super::convert::{pairs, subnets};
 use super::exit::{self, Exit, Outcome};
 use super::filters::Filters;
-use super::format::natural_key;
 use super::format::{Listing, Row};
 use super::http::{Query, escape};
 use super::json::Value;
 use super::time::Moment;
+use super::units::natural_key;
 use super::{ask, inspect};
 
 pub(super) const COMMANDS: &[Command] = &[

@@ -4,12 +4,12 @@ use super::command::{Arity, Command, Invocation};
 use super::convert::pairs;
 use super::exit::{self, Exit, Outcome};
 use super::filters::Filters;
-use super::format::natural_key;
 use super::format::{Listing, Row};
 use super::http::{Answer, Fault, Query, escape};
 use super::json::Value;
 use super::task::{self, capitalised};
 use super::time::Moment;
+use super::units::natural_key;
 use super::{ask, inspect, units};
 
 pub(super) const COMMANDS: &[Command] = &[

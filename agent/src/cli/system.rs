@@ -363,7 +363,7 @@ fn prune_warning(all: bool, volumes: bool, filters: &Filters) -> String {
                 .map(|value| format!("{key}={value}")),
         );
     }
-    named.sort_by_cached_key(|text| super::format::natural_key(text));
+    named.sort_by_cached_key(|text| super::units::natural_key(text));
     if !named.is_empty() {
         text += "\n  Items to be pruned will be filtered with:\n";
         named

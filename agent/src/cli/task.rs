@@ -115,8 +115,8 @@ pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
         .collect();
     tasks.sort_by(|(a_name, a), (b_name, b)| {
         let created = |task: &Value| Moment::parse(task.text("CreatedAt"));
-        super::format::natural_key(a_name)
-            .cmp(&super::format::natural_key(b_name))
+        super::units::natural_key(a_name)
+            .cmp(&super::units::natural_key(b_name))
             .then_with(|| created(b).cmp(&created(a)))
     });
     let format = LISTING.choose(flags.str("format"), flags.bool("quiet"));

@@ -1,7 +1,7 @@
 //! Sizes, durations and shares of a CPU, read and written in Docker's units.
 
 pub(super) use skep_control::units::{
-    duration, nano_cpus, parse_duration, ram_in_bytes, significant,
+    duration, nano_cpus, natural_key, parse_duration, ram_in_bytes, significant,
 };
 
 /// Nanoseconds in a second.

@@ -6,10 +6,10 @@ use super::command::{Arity, Command, Invocation};
 use super::convert::pairs;
 use super::exit::{self, Exit, Outcome};
 use super::filters::Filters;
-use super::format::natural_key;
 use super::format::{Listing, Row};
 use super::http::{Query, escape};
 use super::json::Value;
+use super::units::natural_key;
 use super::{ask, inspect, units};
 
 pub(super) const COMMANDS: &[Command] = &[

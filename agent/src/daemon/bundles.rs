@@ -14,6 +14,7 @@ use super::node::Node;
 use crate::backend::{Backend as _, Event, EventKind, Leadership};
 use rustix::fs::{Access, access};
 use skep_control::model::{ClusterId, Labels};
+use skep_control::units::natural_key;
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
 use std::collections::BTreeMap;
@@ -156,7 +157,8 @@ async fn look(folder: PathBuf, own: PathBuf, client: Client, node: Node) {
     }
 }
 
-/// The bundles that lie there now; none, if the folder is not there.
+/// The bundles that lie there now, a stack's older ones first as their names have
+/// them; none, if the folder is not there.
 fn bundles(folder: &Path) -> Vec<Found> {
     let Ok(entries) = fs::read_dir(folder) else {
         return Vec::new();
@@ -172,7 +174,9 @@ fn bundles(folder: &Path) -> Vec<Found> {
             path,
         })
     });
-    found.collect()
+    let mut found: Vec<Found> = found.collect();
+    found.sort_by_cached_key(|it| natural_key(&it.path.with_extension("").to_string_lossy()));
+    found
 }
 
 /// How the client is called.
@@ -457,6 +461,18 @@ mod tests {
         assert!(!words.is_told(bundle));
         words.leave(bundle, &words.heading(bundle), &Ok("done\n".into()));
         assert!(words.is_told(bundle));
+    }
+
+    #[test]
+    fn a_stacks_bundles_have_their_turn_by_their_numbers() {
+        let stick = Stick::new("numbers");
+        let folder = &stick.0;
+        let names = ["a.skep", "a.1.skep", "a.2.skep", "a.10.skep"];
+        for name in [names[2], names[3], names[0], names[1]] {
+            fs::write(folder.join(name), "").unwrap();
+        }
+        let found = bundles(folder).into_iter().map(|it| it.path);
+        assert_eq!(found.collect::<Vec<_>>(), names.map(|it| folder.join(it)));
     }
 
     #[test]

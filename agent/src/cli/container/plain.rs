@@ -9,8 +9,9 @@ use crate::cli::command::Invocation;
 use crate::cli::exit::{self, Exit, Outcome};
 use crate::cli::files::write_to;
 use crate::cli::filters::Filters;
-use crate::cli::format::{join_host_port, natural_key};
+use crate::cli::format::join_host_port;
 use crate::cli::http::{Query, Upload};
+use crate::cli::units::natural_key;
 use crate::cli::{ask, help, node, table, units};
 
 /// The query of `stop` and `restart`.

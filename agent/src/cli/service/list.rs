@@ -3,11 +3,11 @@
 use super::super::command::Invocation;
 use super::super::exit::Outcome;
 use super::super::filters::Filters;
-use super::super::format::natural_key;
 use super::super::format::{Listing, Row, short_id};
 use super::super::http::Query;
 use super::super::json::Value;
 use super::super::reference::without_digest;
+use super::super::units::natural_key;
 
 pub(in crate::cli) const FLAGS: &str = "\
 f filter filter Show only these (id=…, name=…, label=…, mode=…)
