@@ -273,13 +273,14 @@ fn a_large_image_takes_little_memory() {
     board.load("busybox");
     let before = peak();
     let line = format!(
-        "tar -C {} -c . | DOCKER_HOST={} {} import - large:1",
-        tree.display(),
+        "export DOCKER_HOST={0}; tar -C {1} -c . | {2} import - large:1 \
+         && {2} save large:1 | {2} load",
         board.host(),
+        tree.display(),
         skep_tests::docker().display()
     );
     let ran = run_for(PATIENCE, Command::new("sh").args(["-c", &line]));
-    assert!(ran.ok().contains("sha256:"), "{ran}");
+    assert!(ran.ok().contains("Loaded image: large:1"), "{ran}");
     let grown = peak().saturating_sub(before);
     assert!(
         grown < LOAD_MEMORY_MAX,

@@ -239,8 +239,9 @@ fn an_update_that_goes_wrong_is_rolled_back() {
         ];
         told.creates(&flags, &["sleep", "1d"]);
         told.container();
-        told.say(&["service", "update", "-d", "--args", "false", "x"])
-            .ok();
+        let waited = told.say(&["service", "update", "--args", "false", "x"]);
+        let words = "update rolled back due to failure or early termination of task";
+        assert!(waited.out.contains(words), "{waited}");
         until("it is rolled back", || {
             let state = [
                 "service",
@@ -259,12 +260,17 @@ fn an_update_that_goes_wrong_is_rolled_back() {
             "x",
         ];
         assert_eq!(told.say(&args).ok(), "[sleep 1d]");
+        let listed = told.board.skep(&["service", "ps", "x"]);
+        assert!(listed.err.contains("x: rollback completed"), "{listed}");
         told.container();
         told.updates(&["--args", "sleep 2d"]);
         told.say(&["service", "rollback", "-d", "x"]).ok();
         until("the first command is back", || {
             (told.say(&args).ok() == "[sleep 1d]").then_some(())
         });
+        let pause = ["--update-failure-action", "pause", "--args", "false", "x"];
+        told.say(&[&["service", "update"][..], &pause].concat())
+            .refuses("service update paused: update paused due to failure");
     });
 }
 

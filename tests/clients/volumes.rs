@@ -149,3 +149,41 @@ fn named_volumes_are_pruned_only_with_all() {
         told.say(&["volume", "rm", &used]).ok();
     });
 }
+
+#[test]
+fn a_volume_may_stay_empty_and_be_mounted_in_part() {
+    by_both(|told| {
+        let volume = told.name("part");
+        let run = |options: &str, line: &str| {
+            let mount = format!("type=volume,source={volume},{options}");
+            // Debian's older client knows no parts of volumes.
+            let words = [
+                "run", "--rm", "--mount", &mount, "busybox", "sh", "-c", line,
+            ];
+            match options.contains("subpath") {
+                true => told.board.skep(&words),
+                false => told.say(&words),
+            }
+        };
+        assert_eq!(
+            run("target=/etc,volume-nocopy", "ls /etc | grep -c passwd")
+                .out
+                .trim(),
+            "0"
+        );
+        run(
+            "target=/v",
+            "mkdir /v/in && echo here >/v/in/a && ln -s / /v/out",
+        )
+        .ok();
+        assert_eq!(run("target=/v,volume-subpath=in", "cat /v/a").ok(), "here");
+        for hostile in ["out/etc", "../..", "absent"] {
+            let ran = run(
+                &format!("target=/v,volume-subpath={hostile}"),
+                "echo started",
+            );
+            assert!(ran.code != 0 && ran.out.is_empty(), "{ran}");
+        }
+        told.say(&["volume", "rm", &volume]).ok();
+    });
+}

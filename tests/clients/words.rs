@@ -446,7 +446,13 @@ pub(super) fn compare(
 fn has_modern_client(side: &Side<'_>) -> bool {
     let version = side.ran("version --format '{{.Client.Version}}'");
     let major = version.ok().split('.').next();
-    major.and_then(|major| major.parse().ok()).unwrap_or(0) >= 28
+    let is_modern = major.and_then(|major| major.parse().ok()).unwrap_or(0) >= 28;
+    if !is_modern {
+        // Past the test runner, which keeps to itself what a test that passes prints.
+        let said = "NOT COMPARED: skep's client with docker's, which is older than 28 here\n";
+        std::io::Write::write_all(&mut std::io::stderr(), said.as_bytes()).expect("it is said");
+    }
+    is_modern
 }
 
 #[test]

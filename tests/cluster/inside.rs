@@ -51,15 +51,11 @@ fn defaults_confine_it() {
     assert_eq!(field(ran.ok(), "CapEff:"), "0000000000000000", "{ran}");
 
     // The filter works, also in what is exec'd later.
-    let ran = sh(
-        &board,
-        &[],
-        "unshare -U true 2>&1; mount -t tmpfs x /tmp 2>&1; hostname nope 2>&1; true",
-    );
-    assert!(
-        ran.ok().contains("denied") || ran.out.contains("not permitted"),
-        "{ran}"
-    );
+    // No capability is needed for this one.
+    let ran = sh(&board, &[], "unshare -U true 2>&1; true");
+    assert!(ran.ok().contains("not permitted"), "{ran}");
+    let unconfined = ["--security-opt", "seccomp=unconfined"];
+    sh(&board, &unconfined, "unshare -U true").ok();
     board
         .docker(&["run", "-d", "--name", "cc", "busybox", "sleep", "1d"])
         .ok();

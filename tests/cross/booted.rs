@@ -39,6 +39,10 @@ const CHECKS: &[&str] = &[
     "a new agent finds the same process",
     "one replica of one runs",
     "the service still answers",
+    "a container has its limits",
+    "its limits change while it runs",
+    "statistics tell of it",
+    "who takes too much is named",
     "a volume is a folder of an NFS server",
 ];
 
