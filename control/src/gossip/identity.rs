@@ -57,6 +57,13 @@ impl Identity {
     }
 }
 
+/// The largest incarnation that is believed from others than its owner, of a node that
+/// was `known` so. No honest node comes near the bound. Beyond it a liar gets on by
+/// `step` only, and so never to the last number, above which nobody could object.
+pub(super) fn believable(known: u64, step: u64) -> u64 {
+    known.max(1 << 62).saturating_add(step)
+}
+
 /// Its form in datagrams.
 #[derive(Serialize, Deserialize)]
 struct Written {

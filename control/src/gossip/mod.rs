@@ -58,6 +58,8 @@ const GREET_EVERY: u64 = 8_000;
 const GREET_SOON: u64 = 2_000;
 /// Lives are drawn among so many: three bytes in every datagram.
 const LIVES: usize = 1 << 20;
+/// How far a renewal follows a liar: much further than members follow it in that time.
+const CLAIM_STEP: u64 = 1 << 32;
 /// Changes of a name's holder after which two boards hold it.
 const FLIPS_MAX: u32 = 4;
 
@@ -486,8 +488,16 @@ impl Gossip {
         let me = self.swim.me();
         let twin = self.twins.hear(now, self.born, me, claim);
         if claim.replaces(me) {
-            self.claimed = self.claimed.max(claim.incarnation);
+            let is_other_life = ![0, me.life].contains(&claim.life);
+            let most = identity::believable(me.incarnation, CLAIM_STEP);
+            self.claimed = self.claimed.max(claim.incarnation.min(most));
             self.renew_soon(now);
+            // What that one has signed tells whether it is a twin.
+            let near = self.swim.neighbours();
+            if is_other_life && !near.is_empty() {
+                let whom = near[self.random.below(near.len())].node.clone();
+                self.ask(now, &whom, vec![self.me.clone()]);
+            }
         }
         if twin.is_some() {
             self.out.twin = twin;

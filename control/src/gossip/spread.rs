@@ -223,6 +223,7 @@ impl Gossip {
         }
         match Record::merge(&*self.keys, None, delta) {
             Merged::News(_) => {
+                self.twins.note_signed(delta.stamp.epoch);
                 if delta.stamp.epoch >= self.spread.epoch {
                     let above = (delta.stamp.epoch >> 32).saturating_add(1) << 32;
                     self.spread.epoch = above | u64::from(self.swim.me().life);

@@ -6,7 +6,7 @@
 //! hearsay alone: see [`doubt`]. It knows no records.
 
 use super::doubt::{self, Doubts};
-use super::identity::{Code, Identity};
+use super::identity::{Code, Identity, believable};
 use super::neighbours::{Horizon, NEIGHBOURS, Neighbours};
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
@@ -117,7 +117,7 @@ impl Swim {
 
     /// Takes in a datagram and what [`Swim::read`] read of it.
     pub(super) fn datagram(&mut self, now: Millis, bytes: &[u8], parcel: &Parcel) {
-        let members = self.weigh(now, &parcel.members);
+        let members = self.weigh(now, &self.believable(&parcel.members));
         let told = if members == parcel.members {
             self.foca.handle_data(&bytes[1..], &mut self.runtime)
         } else {
@@ -151,6 +151,18 @@ impl Swim {
             let told = self.foca.handle_timer(timer, &mut self.runtime);
             self.drain(now, told);
         }
+    }
+
+    /// Without those of whom is said what they could never object to.
+    fn believable(&self, members: &[Member<Identity>]) -> Vec<Member<Identity>> {
+        /// More than a node renews itself between two words of it.
+        const STEP: u64 = 256;
+        let may_be = |member: &&Member<Identity>| {
+            let fits = |known: u64| member.id().incarnation <= believable(known, STEP);
+            let known = || self.known(&member.id().node);
+            fits(0) || known().is_some_and(|known| fits(known.id().incarnation))
+        };
+        members.iter().filter(may_be).cloned().collect()
     }
 
     /// What of others' words about members is to be believed for now.
@@ -271,7 +283,8 @@ impl Swim {
     /// Takes in what a peer knows about members, without passing it on, but
     /// for what is doubted: whoever it is about must hear of it to object.
     pub(super) fn learn(&mut self, now: Millis, members: &[Member<Identity>]) {
-        let weighed = self.weigh(now, members).into_iter().zip(members);
+        let members = self.believable(members);
+        let weighed = self.weigh(now, &members).into_iter().zip(&members);
         let (believed, doubted): (Vec<_>, Vec<_>) = weighed.partition(|(of, said)| of == *said);
         self.believe(now, believed.into_iter().map(|(of, _)| of).collect());
         let doubted = doubted.into_iter().map(|(of, _)| of);

@@ -3,7 +3,8 @@
 //! Both claim one id. A claim from another life is this node's own past as
 //! long as it does not answer: the past is frozen, and once this node has
 //! renewed itself above it, nothing larger of it comes. A life that answers
-//! every renewal with a larger one is alive: a twin.
+//! every renewal with a larger one is alive: a twin. Anybody can say such
+//! claims, so its records must have answered as well, which only the key can sign.
 //!
 //! **Who stands down:** the younger. A node that had lived for [`SETTLED`]
 //! before it first heard of the other is the elder, and goes on; who hears of
@@ -39,6 +40,8 @@ pub struct Twin {
 #[derive(Default)]
 pub(super) struct Twins {
     lives: BTreeMap<u32, Life>,
+    /// By life: the largest epoch that it signed, and how many there were.
+    signed: BTreeMap<u32, (u64, u32)>,
 }
 
 struct Life {
@@ -51,6 +54,19 @@ struct Life {
 }
 
 impl Twins {
+    /// A record of that epoch has this node's signature, and is above its own.
+    pub(super) fn note_signed(&mut self, epoch: u64) {
+        // An epoch's lower half is its life.
+        let life = epoch as u32;
+        if self.signed.len() >= LIVES_MAX && !self.signed.contains_key(&life) {
+            self.signed.pop_first();
+        }
+        let (largest, count) = self.signed.entry(life).or_default();
+        if epoch > *largest {
+            (*largest, *count) = (epoch, *count + 1);
+        }
+    }
+
     /// Hears a claim to this node's id. `born`: when this life began.
     pub(super) fn hear(
         &mut self,
@@ -80,7 +96,8 @@ impl Twins {
         let is_due = life
             .told_at
             .is_none_or(|told| now.since(told) >= REPEAT_EVERY);
-        if life.answers < ANSWERS || !is_due {
+        let signed = self.signed.get(&claim.life).map_or(0, |(_, count)| *count);
+        if life.answers.min(signed) < ANSWERS || !is_due {
             return None;
         }
         life.told_at = Some(now);

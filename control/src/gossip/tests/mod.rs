@@ -1,6 +1,7 @@
 //! Stories of a little network.
 
 mod crowd;
+mod liars;
 mod net;
 
 use super::*;
@@ -387,6 +388,8 @@ fn the_younger_twin_stands_down() {
         .any(|board| board.cloned.contains(&name(2)));
     assert!(witness, "others see it, too");
     net.crash(twin);
+    // Until nothing is on its way there.
+    net.run(100);
     net.boards.pop();
     net.wait(20_000, Net::is_whole)
         .expect("the elder has its name");
