@@ -12,6 +12,8 @@ pub const ENCRYPTED_OPTION: &str = "encrypted";
 /// The option of a service's attachment that is the address of its only task;
 /// of both families, with a comma between.
 pub const ADDRESS_OPTION: &str = "skep.ip";
+/// Ports that the cluster chooses from when a published port is left open.
+pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
 /// A network's option for its largest packet, in bytes; 0: as large as may be.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 

@@ -44,10 +44,13 @@ fn is_idle(service: &Service) -> bool {
 /// Notes what has completed, and ends what belongs to an earlier run.
 fn observe(draft: &mut Draft<'_>, service: &Service) -> Run {
     let world = draft.world;
-    let mut run = Run::default();
+    let (mut run, homes) = (Run::default(), homes(world, service));
     for assignment in world.state.assignments_of(&service.id) {
         if assignment.revision != service.revision {
-            draft.end(assignment, TaskState::Remove);
+            match homes.contains(&assignment.id) {
+                true => draft.end(assignment, TaskState::Shutdown),
+                false => draft.end(assignment, TaskState::Remove),
+            }
             continue;
         }
         if !holds_slot(service, assignment) || draft.ended.contains(&assignment.id) {
@@ -68,6 +71,25 @@ fn observe(draft: &mut Draft<'_>, service: &Service) -> Run {
         run.nodes.extend(assignment.node.clone());
     }
     run
+}
+
+/// What tells the next run where a sticky job's volumes are.
+fn homes<'a>(world: World<'a>, service: &Service) -> BTreeSet<&'a AssignmentId> {
+    let homes = is_sticky(&service.spec.labels).then(|| sticky::homes(world, &service.id));
+    homes.into_iter().flatten().map(|(_, of)| &of.id).collect()
+}
+
+/// Some task of this run is not at its end, or is still to be made.
+pub(super) fn is_under_way(world: World<'_>, service: &Service) -> bool {
+    let tasks = || world.state.assignments_of(&service.id);
+    let is_at_work = |of: &Assignment| {
+        let seen = world.seen(of);
+        let is_over = seen.is_some_and(|of| of.is_exhausted || of.state() == TaskState::Complete);
+        of.is_live() && !is_over
+    };
+    let made = tasks().filter(|of| holds_slot(service, of)).count() as u64;
+    let job = service.spec.mode.replicated_job.as_ref();
+    tasks().any(is_at_work) || !is_idle(service) && job.is_some_and(|job| made < job.completions())
 }
 
 /// It is of this run, and at work or done.
@@ -99,11 +121,12 @@ fn replicated(
 /// Lets go of earlier runs; this one's results stay to be read.
 pub(super) fn reap(draft: &mut Draft<'_>, service: &Service) {
     let world = draft.world;
+    let homes = homes(world, service);
     for assignment in world.state.assignments_of(&service.id) {
         let seen = world.seen(assignment);
         let has_completed = seen.is_some_and(|seen| seen.state() == TaskState::Complete);
         let is_kept = has_completed || !draft.ended.contains(&assignment.id);
-        if is_kept && holds_slot(service, assignment) {
+        if is_kept && holds_slot(service, assignment) || homes.contains(&assignment.id) {
             continue;
         }
         if reap::is_gone(world, assignment) {

@@ -114,6 +114,8 @@ struct Draft<'a> {
     /// Services with tasks that are to leave a node and find no other, since
     /// when.
     nowhere: BTreeMap<ServiceId, Millis>,
+    /// When tasks of an update came up first that have ended since.
+    first_up: BTreeMap<AssignmentId, Millis>,
     /// Assignments that were looked at.
     looks: u64,
 }
@@ -262,6 +264,7 @@ impl<'a> Draft<'a> {
             roles_rest_until: Millis(0),
             trends: BTreeMap::new(),
             nowhere: BTreeMap::new(),
+            first_up: BTreeMap::new(),
             looks: 0,
         }
     }

@@ -45,6 +45,7 @@ pub struct Planner {
     pending: BTreeMap<ServiceId, Unplaced>,
     trends: BTreeMap<ServiceId, scale::Trend>,
     nowhere: BTreeMap<ServiceId, Millis>,
+    first_up: BTreeMap<AssignmentId, Millis>,
     rows: nodes::Rows,
 }
 
@@ -102,6 +103,7 @@ impl Planner {
         draft.roles_rest_until = self.roles_rest_until;
         draft.trends = std::mem::take(&mut self.trends);
         draft.nowhere = std::mem::take(&mut self.nowhere);
+        draft.first_up = std::mem::take(&mut self.first_up);
         draft.run(&mut self.rows);
         self.settle(draft)
     }
@@ -144,6 +146,9 @@ impl Planner {
         self.trends = draft.trends;
         self.nowhere = draft.nowhere;
         self.nowhere.retain(|id, _| state.service(id).is_some());
+        self.first_up = draft.first_up;
+        let is_live = |id: &AssignmentId| state.assignment(id).is_some_and(Assignment::is_live);
+        self.first_up.retain(|id, _| is_live(id));
         let later = self.nodes_due.into_iter().chain(draft.nodes_due);
         self.nodes_due = later.min();
         let mut plan = draft.plan;

@@ -165,7 +165,7 @@ struct Watched {
 
 impl Watched {
     fn of(
-        draft: &Draft<'_>,
+        draft: &mut Draft<'_>,
         service: &Service,
         slots: &Slots<'_>,
         rules: &Rules,
@@ -180,7 +180,7 @@ impl Watched {
         for assignment in current {
             if active.is_some_and(|active| assignment.born >= active.born) {
                 watched.replaced += 1;
-                watched.look_at(world, assignment, rules);
+                watched.look_at(draft, assignment, rules);
             } else if world.is_starting(assignment) {
                 // On its way off a drained node.
                 watched.in_flight += 1;
@@ -189,7 +189,8 @@ impl Watched {
         watched
     }
 
-    fn look_at(&mut self, world: World<'_>, assignment: &Assignment, rules: &Rules) {
+    fn look_at(&mut self, draft: &mut Draft<'_>, assignment: &Assignment, rules: &Rules) {
+        let world = draft.world;
         let attempts = world
             .seen(assignment)
             .map_or(&[][..], |seen| &seen.attempts);
@@ -211,11 +212,15 @@ impl Watched {
         let settled = attempts
             .iter()
             .find_map(|attempt| attempt.running_since.or(attempt.ended));
-        let Some(up) = settled else {
+        let Some(mut up) = settled else {
             self.is_starting = true;
             self.in_flight += 1;
             return;
         };
+        // Its node forgets old attempts: one that keeps failing would be new for ever.
+        if attempts.iter().any(|attempt| attempt.ended.is_some()) {
+            up = up.min(*draft.first_up.entry(assignment.id.clone()).or_insert(up));
+        }
         self.last_up = self.last_up.max(Some(up));
         let free = up.plus_nanos(rules.delay_nanos);
         if free > world.now {
@@ -341,7 +346,8 @@ fn difference(state: &State, service: &Service, revision: u64) -> Difference {
         let labels = [DEVICES_LABEL, PRIVILEGED_LABEL, PID_LABEL, IPC_LABEL];
         labels.map(|label| of.service_labels.get(label).cloned())
     };
-    if hardware(&old) != hardware(new) {
+    let is_fenced = |of: &Revision| is_fenced(&of.service_labels);
+    if hardware(&old) != hardware(new) || is_fenced(&old) != is_fenced(new) {
         return Difference::All;
     }
     // Other labels of a service are not its tasks'.
@@ -460,17 +466,29 @@ fn react(
 fn ports_again(service: &Service, state: &State) -> Vec<PortConfig> {
     let endpoint = service.spec.endpoint_spec.clone().unwrap_or_default();
     let before = state.service(&service.id).map_or(&[][..], |of| &of.ports);
-    let decided = endpoint.ports.into_iter().map(|port| {
-        let mut port = port.filled_in(&service.spec.labels);
+    let ports = endpoint.ports.into_iter();
+    let mut ports: Vec<PortConfig> = ports
+        .map(|port| port.filled_in(&service.spec.labels))
+        .collect();
+    let known = state.services().flat_map(|any| &any.ports).chain(&ports);
+    let mut taken: BTreeSet<u32> = known.map(|port| port.published_port).collect();
+    for port in ports.iter_mut().filter(|port| port.published_port == 0) {
         let chosen = before
             .iter()
             .find(|old| old.target_port == port.target_port && old.protocol == port.protocol);
-        if let Some(chosen) = chosen.filter(|_| port.published_port == 0) {
-            port.published_port = chosen.published_port;
-        }
-        port
-    });
-    decided.collect()
+        // The update that failed may have given it back.
+        let free = || {
+            DYNAMIC_PORTS
+                .filter(|_| port.is_ingress())
+                .find(|of| !taken.contains(of))
+        };
+        port.published_port = chosen
+            .map(|of| of.published_port)
+            .or_else(free)
+            .unwrap_or(0);
+        taken.insert(port.published_port);
+    }
+    ports
 }
 
 /// Every slot is replaced: the last ones are watched for a while longer.

@@ -53,7 +53,7 @@ pub(super) fn place(
 }
 
 /// The latest assignment of each slot that had a node.
-fn homes<'a>(world: World<'a>, service: &ServiceId) -> BTreeMap<u64, &'a Assignment> {
+pub(super) fn homes<'a>(world: World<'a>, service: &ServiceId) -> BTreeMap<u64, &'a Assignment> {
     let mut homes: BTreeMap<u64, &Assignment> = BTreeMap::new();
     let placed = world.state.assignments_of(service);
     for assignment in placed.filter(|of| of.slot != 0 && is_home(world, of)) {

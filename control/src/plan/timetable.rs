@@ -50,7 +50,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         let last = Some(last.seconds()).filter(|last| last - now < WRONG);
         let due = match table.due(last.unwrap_or(0), now) {
             Due::Now if draft.is_put(id) => continue,
-            Due::Now if table.replaces || !is_under_way(world, service) => {
+            Due::Now if table.replaces || !jobs::is_under_way(world, service) => {
                 begin(draft, service, job);
                 continue;
             }
@@ -68,16 +68,6 @@ fn agreed(world: World<'_>) -> Option<i64> {
     let ahead = world.state.time().seconds() - now;
     let is_set = now >= SET_SINCE && !(BEHIND_MAX + 1..WRONG).contains(&ahead);
     is_set.then_some(now)
-}
-
-/// Some task of the last run is not at its end.
-fn is_under_way(world: World<'_>, service: &Service) -> bool {
-    let mut tasks = world.state.assignments_of(&service.id);
-    tasks.any(|of| {
-        let seen = world.seen(of);
-        let is_over = seen.is_some_and(|of| of.is_exhausted || of.state() == TaskState::Complete);
-        of.is_live() && !is_over
-    })
 }
 
 fn begin(draft: &mut Draft<'_>, service: &Service, mut job: JobStatus) {

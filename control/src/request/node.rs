@@ -131,7 +131,10 @@ fn is_manager(node: &Node) -> bool {
 }
 
 fn removal(state: &State, id: &NodeId) -> Vec<Change> {
-    let assigned = state.assignments_on(id);
+    // Nothing else says that a job's task has completed: it would run again.
+    let assigned = state
+        .assignments_on(id)
+        .filter(|of| of.desired != TaskState::Complete);
     let mut changes: Vec<Change> = assigned
         .map(|assignment| Change::RemoveAssignment(assignment.id.clone()))
         .collect();

@@ -5,9 +5,6 @@ use crate::allocate::{self, Allocator};
 use crate::calendar::is_scheduled;
 use crate::state::not_found;
 
-/// Ports that the cluster chooses from when a published port is left open.
-const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
-
 /// Nodes that are named of those that leave a port to a process.
 const NAMED_MAX: usize = 3;
 

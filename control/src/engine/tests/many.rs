@@ -452,7 +452,7 @@ fn restarts_count_on_under_another_leader() {
     });
     net.run(500);
     let place = net.spread().iter().position(|of| *of == 1).unwrap() + 1;
-    assert!(net.fail_one(place) && net.fail_one(place));
+    assert!(net.end_one(place, 1) && net.end_one(place, 1));
     let leader = net.leader();
     if leader == place {
         net.node(leader).input(Input::Stopping);
@@ -461,8 +461,8 @@ fn restarts_count_on_under_another_leader() {
     }
     net.run(8_000);
     assert_ne!(net.leader(), leader);
-    assert!(net.fail_one(place), "the third restart");
-    assert!(!net.fail_one(place), "and no fourth");
+    assert!(net.end_one(place, 1), "the third restart");
+    assert!(!net.end_one(place, 1), "and no fourth");
 }
 
 #[test]

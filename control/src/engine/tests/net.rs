@@ -585,11 +585,11 @@ impl Net {
 }
 
 impl Net {
-    /// The only task on a board fails. Returns whether another one runs soon.
-    pub(super) fn fail_one(&mut self, number: usize) -> bool {
+    /// The only task on a board ends with that code. Returns whether another one runs soon.
+    pub(super) fn end_one(&mut self, number: usize, code: i64) -> bool {
         let board = self.board(number);
         let task = board.running.pop_first().expect("a task");
-        self.node(number).see(exited(&task, 1));
+        self.node(number).see(exited(&task, code));
         self.run(300);
         !self.board(number).running.is_empty()
     }

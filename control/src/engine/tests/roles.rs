@@ -198,3 +198,27 @@ fn a_manager_that_was_removed_takes_no_part_any_more() {
     assert!(net.card(gone).0.is_empty(), "its log is gone");
     assert_eq!(net.ask(Request::Barrier), Ok(Answer::Done));
 }
+
+#[test]
+fn a_job_that_has_completed_does_not_run_again_when_its_node_is_removed() {
+    let mut net = Net::of(1, 1);
+    net.drain(1);
+    net.create_with("migrate", 1, |spec| {
+        spec.mode = ServiceMode {
+            replicated_job: Some(ReplicatedJob::default()),
+            ..ServiceMode::default()
+        };
+    });
+    net.run(2_000);
+    assert!(!net.end_one(2, 0));
+    net.cut(2);
+    net.run(10_000);
+    net.ask(Request::NodePrune).unwrap();
+    net.run(2_000);
+    let state = net.node(1).engine.view().state();
+    let desired: Vec<TaskState> = state.assignments().map(|of| of.desired).collect();
+    assert_eq!(
+        (state.nodes().count(), desired),
+        (1, vec![TaskState::Complete])
+    );
+}

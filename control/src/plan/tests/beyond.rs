@@ -228,3 +228,49 @@ fn a_run_ends_the_one_before_it_where_that_is_asked_for() {
     assert_eq!(live.len(), 1);
     assert_ne!(live[0].id, first);
 }
+
+#[test]
+fn a_run_that_is_waited_for_makes_all_its_tasks() {
+    let mut stage = Stage::new(1);
+    stage.wall = WallTime((MIDNIGHT + 3 * 3600 - 30) * SECOND);
+    stage.create("backup", 0, |spec| {
+        spec.labels = labels(&[("schedule", "0 3 * * *"), ("schedule.catch-up", "12h")]);
+        super::jobs::job(1, 3)(spec);
+    });
+    stage.settle();
+    stage.pass_time(30, 30);
+    stage.settle();
+    stage.pass_time(86_400, 86_400);
+    for slot in [1, 2, 3, 1] {
+        stage.settle();
+        assert_eq!(stage.slots("backup"), [slot]);
+        stage.end_all("backup", TaskState::Complete);
+    }
+}
+
+#[test]
+fn a_sticky_job_finds_its_volumes_after_it_was_deployed_again() {
+    let mut stage = Stage::new(1);
+    stage.wall = WallTime((MIDNIGHT + 3 * 3600 - 30) * SECOND);
+    stage.join(2);
+    stage.drain(&[1]);
+    stage.create("backup", 0, |spec| {
+        spec.labels = labels(&[("schedule", "0 3 * * *"), ("sticky", "true")]);
+        super::jobs::job(1, 1)(spec);
+    });
+    stage.settle();
+    stage.pass_time(30, 30);
+    stage.settle();
+    stage.end_all("backup", TaskState::Complete);
+    stage.node(1, |node| node.spec.availability = Availability::Active);
+    stage.settle();
+    let mut service = stage.service("backup").clone();
+    service.spec.task_template.container_spec.image = "two".into();
+    service.job.as_mut().unwrap().last_execution = WallTime::NEVER;
+    let changes = stage.state.revised(service);
+    stage.apply(changes);
+    stage.settle();
+    stage.pass_time(86_400, 86_400);
+    stage.settle();
+    assert_eq!((stage.on("backup", 1), stage.on("backup", 2)), (0, 1));
+}

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn job(at_once: u64, completions: u64) -> impl FnOnce(&mut ServiceSpec) {
+pub(super) fn job(at_once: u64, completions: u64) -> impl FnOnce(&mut ServiceSpec) {
     move |spec| {
         spec.mode = ServiceMode {
             replicated_job: Some(ReplicatedJob {
@@ -23,7 +23,7 @@ fn everywhere(spec: &mut ServiceSpec) {
 
 impl Stage {
     /// Everything that runs of a job ends, and its nodes do not try again.
-    fn end_all(&mut self, name: &str, state: TaskState) -> usize {
+    pub(super) fn end_all(&mut self, name: &str, state: TaskState) -> usize {
         let live: Vec<Assignment> = self.live(name).into_iter().cloned().collect();
         let runs = |of: &&Assignment| self.seen.get(&of.id).is_some_and(Seen::is_running);
         let running: Vec<Assignment> = live.iter().filter(runs).cloned().collect();

@@ -260,3 +260,65 @@ fn volumes_on_a_lost_node_hold_up_no_other_task() {
     assert_eq!(go_on(&mut stage), Some(UpdateState::Completed));
     assert_eq!(stage.per_node("db"), [1, 1, 1]);
 }
+
+#[test]
+fn a_task_that_is_to_be_fenced_is_made_anew() {
+    let mut stage = Stage::new(1);
+    stage.create("db", 1, |_| {});
+    stage.settle();
+    let before = stage.live("db")[0].id.clone();
+    stage.update("db", |spec| {
+        spec.labels.insert(FENCE_LABEL.into(), "true".into());
+    });
+    stage.settle();
+    assert_ne!(stage.live("db")[0].id, before);
+}
+
+/// Its node keeps the latest attempts only, of which none is as old as the delay.
+#[test]
+fn an_update_goes_on_past_a_task_that_keeps_failing() {
+    let mut stage = Stage::new(1);
+    stage.create("web", 2, |spec| {
+        spec.update_config = config(|of| {
+            of.failure_action = "continue".into();
+            of.delay = 30 * SECOND;
+        });
+    });
+    stage.settle();
+    stage.update("web", |spec| {
+        spec.task_template.container_spec.image = "bad".into();
+    });
+    let mut revised = Vec::new();
+    for _ in 0..8 {
+        stage.obey();
+        let now = stage.now;
+        let attempts = stage.seen.values_mut().flat_map(|seen| &mut seen.attempts);
+        attempts.for_each(|attempt| attempt.ended = attempt.ended.and(Some(now)));
+        // As any plan, but without the one by a planner that remembers nothing.
+        let plan = stage.pass();
+        stage.apply(plan.changes);
+        revised.push(stage.images("web").get("bad").copied());
+        stage.now = now.plus(10_000);
+    }
+    assert_eq!((revised[3], revised[7]), (Some(1), Some(2)), "{revised:?}");
+}
+
+#[test]
+fn a_rollback_publishes_a_port_again_that_the_update_gave_back() {
+    let mut stage = Stage::new(1);
+    stage.create("web", 1, |spec| {
+        spec.update_config = config(|of| of.failure_action = "rollback".into());
+        let port = PortConfig {
+            target_port: 80,
+            ..PortConfig::default()
+        };
+        spec.endpoint_spec.get_or_insert_default().ports = vec![port];
+    });
+    stage.settle();
+    stage.update("web", |spec| {
+        spec.task_template.container_spec.image = "bad".into();
+        spec.endpoint_spec = None;
+    });
+    stage.settle();
+    assert_eq!(stage.service("web").ports[0].published_port, 30_000);
+}
