@@ -209,7 +209,7 @@ fn a_service_has_the_address_and_the_ports_that_it_asks_for() {
     cluster.load("web1");
     let create = |number, line: &str| say(&cluster, number, &format!("network create {line}"));
     create(0, "--subnet 10.30.0.0/24 own").ok();
-    create(0, "-d overlay --subnet 10.30.0.0/16 x").refuses("this node's network own");
+    create(0, "-d overlay --subnet 10.30.0.0/16 x").refuses("network own of node n0");
     create(1, "--subnet 10.31.0.0/24 far").ok();
     create(0, "-d overlay --subnet 10.31.0.0/24 x").ok();
     until("the worker says that they overlap", || {
@@ -228,6 +228,28 @@ fn a_service_has_the_address_and_the_ports_that_it_asks_for() {
     until("the middle of the range answers at the other node", || {
         (cluster[0].visit(9001).out.trim() == "web 1").then_some(())
     });
+}
+
+#[test]
+fn a_port_at_loopback_is_no_neighbours() {
+    let cluster = Cluster::apart(2);
+    cluster[0].load("web1");
+    say(&cluster, 0, "run -d -p 127.0.0.5:8000:8000 web:1").ok();
+    let ask = ["curl", "-sS", "--max-time", "2", "http://127.0.0.5:8000/"];
+    until("it answers at home", || {
+        (cluster[0].run(&ask).code == 0).then_some(())
+    });
+    let (own, there) = (cluster[1].address(), cluster[0].address());
+    let astray = format!(
+        "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet \
+         && ip route add 127.0.0.5 via {there} src {own} table local"
+    );
+    cluster[1].run(&["sh", "-c", &astray]).ok();
+    let told = cluster[1].run(&ask);
+    assert!(
+        told.err.contains("imeout") || told.err.contains("timed out"),
+        "{told}"
+    );
 }
 
 fn say(cluster: &Cluster, number: usize, line: &str) -> Ran {

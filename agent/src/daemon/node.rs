@@ -107,7 +107,9 @@ impl Backend for Node {
         }
         if let Request::NetworkCreate(spec) = &request {
             let network = self.executor().network();
-            network.check_apart((**spec).clone()).await?;
+            network
+                .check_apart((**spec).clone(), &parts.facts.hostname)
+                .await?;
         }
         match request {
             Request::SwarmInit(init) => parts.swarm.found(init).await,

@@ -45,12 +45,6 @@ pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u
         .copied()
         .filter(|shape| shape.carrier == Carrier::Bridge)
         .collect();
-    let to_published = || {
-        vec![vec![
-            Expression::ToLocal,
-            Expression::Jump(PUBLISHED.into()),
-        ]]
-    };
     Ruleset {
         chains: vec![
             Chain {
@@ -70,14 +64,14 @@ pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u
                 ChainType::Nat,
                 Hook::Prerouting,
                 PRIORITY_DESTINATION_NAT,
-                to_published(),
+                vec![not_to_loopback(), to_published()],
             ),
             base(
                 "output",
                 ChainType::Nat,
                 Hook::Output,
                 PRIORITY_DESTINATION_NAT,
-                to_published(),
+                vec![to_published()],
             ),
             base(
                 "postrouting",
@@ -160,6 +154,20 @@ fn loopback_block() -> Prefix {
         address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)),
         length: 8,
     }
+}
+
+fn to_published() -> Vec<Expression> {
+    vec![Expression::ToLocal, Expression::Jump(PUBLISHED.into())]
+}
+
+/// The kernel refuses what a neighbour sends to 127.0.0.1, unless that is led
+/// elsewhere before it looks.
+fn not_to_loopback() -> Vec<Expression> {
+    vec![
+        Expression::Family(Family::V4),
+        Expression::Destination(loopback_block()),
+        Expression::Return,
+    ]
 }
 
 fn published_rules(published: &[Published]) -> Vec<Vec<Expression>> {
@@ -313,9 +321,10 @@ fn forward(bridges: &[&Shape], tunnels: Option<u16>) -> Vec<Vec<Expression>> {
     let internal = || bridges.iter().filter(|shape| shape.internal);
     let mut rules: Vec<Vec<Expression>> = internal().map(leaving).collect();
     rules.extend(internal().map(entering));
+    // Before answers pass: a raw socket can forge the question.
+    rules.extend(forged_frames(bridges, tunnels, true));
     rules.push(vec![Expression::Established, Expression::Accept]);
     rules.push(vec![Expression::Redirected, Expression::Accept]);
-    rules.extend(forged_frames(bridges, tunnels, true));
     // By this one clients come in, and nobody goes out.
     rules.extend(bridges.iter().filter(|s| s.is_ingress).map(leaving));
     rules.extend(bridges.iter().filter(|s| !s.internal).map(entering));

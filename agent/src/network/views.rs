@@ -116,15 +116,16 @@ impl Core {
 }
 
 impl Network {
-    /// Whether the swarm may have that network, as far as this node's own go.
+    /// Whether the swarm may have that network, as far as the own ones go of this
+    /// node, which is called `host`.
     ///
     /// # Errors
     /// One of them has its addresses.
-    pub(crate) async fn check_apart(&self, spec: NetworkSpec) -> Result<()> {
+    pub(crate) async fn check_apart(&self, spec: NetworkSpec, host: &str) -> Result<()> {
         match self.act(move |core| core.bridge_over(&spec)).await {
             None => Ok(()),
             Some(own) => Err(Error::forbidden(format!(
-                "invalid pool request: Pool overlaps with other one on this address space: this node's network {own}"
+                "invalid pool request: Pool overlaps with other one on this address space: network {own} of node {host}"
             ))),
         }
     }
