@@ -11,6 +11,7 @@ use super::sysctl;
 use crate::error::Result;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// nfnetlink's subsystem number, in the high byte of a message's kind.
 const CONNTRACK: u16 = 1;
@@ -63,6 +64,9 @@ pub(super) enum Flows<'a> {
     /// alive (nobody known to be: everybody may be); or led nowhere at all. And
     /// all that one of `gone` answers.
     Misled {
+        /// Set before other flows are led otherwise: those may go to who is not known
+        /// here yet, so from then on only `gone` counts.
+        is_outdated: &'a AtomicBool,
         led: &'a BTreeMap<IpAddr, Vec<IpAddr>>,
         alive: &'a BTreeSet<IpAddr>,
         gone: &'a BTreeSet<IpAddr>,
@@ -101,9 +105,17 @@ impl Flows<'_> {
                 named.iter().any(|source| addresses.contains(source))
                     && only.is_none_or(|only| flow.original.protocol == only.number())
             }
-            Self::Misled { led, alive, gone } => {
+            Self::Misled {
+                is_outdated,
+                led,
+                alive,
+                gone,
+            } => {
                 if gone.contains(&flow.reply.source) {
                     return true;
+                }
+                if is_outdated.load(Ordering::SeqCst) {
+                    return false;
                 }
                 let Some(answerers) = led.get(&flow.original.destination) else {
                     return false;
@@ -293,7 +305,14 @@ mod tests {
         assert!(!Flows::Of(&of("10.0.0.3"), None).contain(&flow));
         let answered_by = |gone: &BTreeSet<IpAddr>| {
             let (led, alive) = (&BTreeMap::new(), &BTreeSet::new());
-            Flows::Misled { led, alive, gone }.contain(&flow)
+            let is_outdated = &AtomicBool::new(true);
+            Flows::Misled {
+                is_outdated,
+                led,
+                alive,
+                gone,
+            }
+            .contain(&flow)
         };
         assert!(answered_by(&of("10.0.0.2")) && !answered_by(&of("192.0.2.9")));
         assert!(deletion(&bytes, 2).is_some());
@@ -305,13 +324,20 @@ mod tests {
     #[test]
     fn a_flow_to_a_virtual_address_stays_with_who_may_answer_it() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let is_outdated = &AtomicBool::new(false);
         let chosen = |protocol, answers, alive: &[&str]| {
             let mut flow = parse(&flow(answers)).unwrap();
             flow.original.protocol = protocol;
             let led = BTreeMap::from([(ip("192.0.2.1"), vec![ip("10.0.0.2")])]);
             let alive = alive.iter().map(|text| ip(text)).collect();
             let (led, alive, gone) = (&led, &alive, &BTreeSet::new());
-            Flows::Misled { led, alive, gone }.contain(&flow)
+            Flows::Misled {
+                is_outdated,
+                led,
+                alive,
+                gone,
+            }
+            .contain(&flow)
         };
         let (tcp, udp) = (6, 17);
         assert!(!chosen(udp, [10, 0, 0, 2], &[]) && chosen(udp, [10, 0, 0, 3], &[]));
@@ -319,6 +345,8 @@ mod tests {
         assert!(!chosen(tcp, [10, 0, 0, 3], &["10.0.0.3"]));
         assert!(chosen(tcp, [10, 0, 0, 3], &["10.0.0.4"]), "it is gone");
         assert!(chosen(tcp, [192, 0, 2, 1], &[]), "it was never led");
+        is_outdated.store(true, Ordering::SeqCst);
+        assert!(!chosen(tcp, [10, 0, 0, 3], &["10.0.0.4"]), "it may be new");
     }
 
     #[test]

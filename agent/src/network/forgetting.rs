@@ -14,6 +14,7 @@ use super::nft::Protocol;
 use crate::error::Result;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Bytes: a dump's answers lie on the heap.
@@ -27,6 +28,8 @@ pub(super) struct Task {
     pub(super) socket: Socket,
     /// Its virtual addresses, by network.
     pub(super) led: Vec<Arc<Led>>,
+    /// Its tables are others by now, and another task follows.
+    pub(super) is_outdated: Arc<AtomicBool>,
     /// Who lives in the cluster.
     pub(super) alive: Arc<BTreeSet<IpAddr>>,
     /// Who answers nothing any more, whatever the others say.
@@ -37,6 +40,7 @@ impl Task {
     fn forget(&self) -> Result<()> {
         let led: Led = self.led.iter().flat_map(|led| (**led).clone()).collect();
         let flows = Flows::Misled {
+            is_outdated: &self.is_outdated,
             led: &led,
             alive: &self.alive,
             gone: &self.gone,

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// The virtual addresses of a network, and the table that leads there.
@@ -49,6 +50,8 @@ pub(super) struct Tables {
     resolver: Option<Arc<Prepared>>,
     /// What it was given last.
     given: Given,
+    /// Set when it is given something else, for who still looks at its flows.
+    is_outdated: Arc<AtomicBool>,
 }
 
 impl Tables {
@@ -60,6 +63,7 @@ impl Tables {
             flows: Arc::new(Mutex::new(flows)),
             resolver: None,
             given: BTreeMap::new(),
+            is_outdated: Arc::default(),
         })
     }
 
@@ -79,6 +83,7 @@ impl Tables {
         if wanted.len() == self.given.len() && wanted.iter().all(is_same) {
             return Ok(false);
         }
+        std::mem::take(&mut self.is_outdated).store(true, Ordering::SeqCst);
         self.given = wanted;
         self.put_right().map(|()| true)
     }
@@ -94,6 +99,7 @@ impl Tables {
                 .values()
                 .map(|(led, _)| Arc::clone(led))
                 .collect(),
+            is_outdated: Arc::clone(&self.is_outdated),
             alive: Arc::clone(alive),
             gone: gone.clone(),
         }
