@@ -138,6 +138,7 @@ fn keeps_images(client: Client) {
     assert_eq!(names(&["-f", "reference=web"]), ["web:1"]);
     say(&["rmi", &id[..19]]).refuses("image is referenced in multiple repositories");
     shop.board.load("busybox");
+    say(&["rmi", "alpine:3.10"]).ok();
     say(&["create", "--name", "user", "busybox", "echo", "whole"]).ok();
     say(&["rmi", "busybox"]).refuses("is using its referenced image");
     say(&["rmi", "-f", "busybox"]).ok();

@@ -164,7 +164,7 @@ impl Executor {
             let platform = Platform::host();
             let pulled = images.pull(&asked, Some(&platform), login.as_ref(), is_wanted)?;
             if !pulled.was_brought {
-                images.came_by_itself(&pulled.target)?;
+                images.came_from_registry(&pulled.target, &asked.parse()?)?;
             }
             Ok(())
         })

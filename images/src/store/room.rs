@@ -77,10 +77,22 @@ impl Store {
         Some(state.table.records.get(target)?.is_cached_of(name))
     }
 
-    /// Says of one that another node gave that it is of that registry.
+    /// As [`Store::came_by_itself`], of one from the registry that the name says. The
+    /// name's tag leads to it from now on, unless a person's image has that.
     pub fn came_from_registry(&self, target: &Digest, name: &crate::Reference) -> Result<()> {
+        let tag = crate::Reference {
+            digest: None,
+            ..name.clone()
+        };
         self.inner.commit(|table, _| {
+            let before = table.tags.get(&tag.to_string());
+            let before = before.and_then(|tagged| table.records.get(&tagged.target));
+            let may_move = tag.tag.is_some() && before.is_none_or(|it| it.came_by_itself);
+            if may_move && table.records.contains_key(target) {
+                table.tag(tag.to_string(), *target, super::now());
+            }
             if let Some(record) = table.records.get_mut(target) {
+                record.came_by_itself = true;
                 record.repositories.insert(name.repository());
             }
         })

@@ -142,7 +142,7 @@ fn pull(
     let pulled = store.pull(name, Some(platform), login, &mut |_| Ok(()))?;
     match pulled.was_brought {
         true => Ok(()),
-        false => store.came_by_itself(&pulled.target),
+        false => store.came_from_registry(&pulled.target, &name.parse()?),
     }
 }
 

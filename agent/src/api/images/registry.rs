@@ -84,8 +84,14 @@ pub(super) async fn resolve<B: Backend>(
 
 async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (name, login) = (call.param("name").to_owned(), call.login()?);
-    let told = resolve(&call.node, name, login).await;
-    let (told, _) = told.map_err(|(absent, registry)| registry.unwrap_or(absent))?;
+    // Beyond Docker: for who takes the image's blobs from here.
+    let told = if call.query.flag("local") {
+        call.node.image_named(&name).await?
+    } else {
+        let told = resolve(&call.node, name, login).await;
+        told.map_err(|(absent, registry)| registry.unwrap_or(absent))?
+            .0
+    };
     Ok(reply::json(&json!({
         "Descriptor": told.descriptor,
         "Platforms": told.platforms,

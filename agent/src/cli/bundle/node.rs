@@ -86,7 +86,7 @@ struct Distribution {
 
 impl Source for Node<'_> {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
-        let path = format!("/distribution/{name}/json");
+        let path = format!("/distribution/{name}/json?local=1");
         let Some(text) = there(self.0.client.get_text(&path))? else {
             return Ok(None);
         };

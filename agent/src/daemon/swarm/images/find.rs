@@ -34,12 +34,9 @@ impl Swarm {
     pub(in super::super::super) async fn find_name(&self, name: &str) -> Result<Distribution> {
         let (store, own) = (self.0.images.store.clone(), name.to_owned());
         let own = crate::threads::unblock(move || store.distribution(&own)).await;
-        let absent = match own {
-            Ok(found) => return Ok(found),
-            Err(absent) => Error::from(absent),
-        };
-        if self.transport().is_none() {
-            return Err(absent);
+        // Another node may have been brought what this one has a registry's copy of.
+        if own.as_ref().is_ok_and(|found| !found.is_cached) || self.transport().is_none() {
+            return Ok(own?);
         }
         let (is_manager, others) = self
             .0
@@ -62,14 +59,15 @@ impl Swarm {
         let told = told
             .iter()
             .filter_map(|(_, json)| serde_json::from_slice(json).ok());
-        most(told).ok_or_else(|| {
+        most(told.chain(own.as_ref().ok().cloned())).ok_or_else(|| {
+            let absent = own.err().map(|absent| absent.message).unwrap_or_default();
             let message = match is_manager {
                 true if doubts_workers => {
                     format!(
                         "{absent}: no manager has it, and --no-worker-requests has no worker asked"
                     )
                 }
-                true if asked.is_empty() => absent.to_string(),
+                true if asked.is_empty() => absent,
                 true => format!("{absent}: no other node that is up has it"),
                 // It may know one: workers hear only of what they are to run.
                 false => format!("{absent}: no manager names a node that has it"),
@@ -85,10 +83,18 @@ impl Swarm {
         image: Digest,
         name: &Reference,
     ) -> bool {
+        /// One that has just got it has not noted yet where from.
+        const WITNESSES: usize = 3;
+        let store = self.0.images.store.clone();
+        if crate::threads::unblock(move || store.was_brought(&image)).await {
+            return false;
+        }
         let name = name.to_string();
         let question = Question::Cached { image, name };
-        let told = self.ask_all::<bool>(holders, &question, 1, NAMED).await;
-        told.first().is_some_and(|(_, is_cached)| *is_cached)
+        let told = self
+            .ask_all::<bool>(holders, &question, WITNESSES, NAMED)
+            .await;
+        told.iter().any(|(_, is_cached)| *is_cached)
     }
 
     /// Who says that it has the image with that manifest or index, and others
@@ -195,8 +201,10 @@ impl Swarm {
 fn most(told: impl Iterator<Item = Distribution>) -> Option<Distribution> {
     let mut votes: BTreeMap<Digest, (usize, Distribution)> = BTreeMap::new();
     for one in told {
-        let votes = votes.entry(one.descriptor.digest).or_insert((0, one));
-        votes.0 += 1;
+        let is_cached = one.is_cached;
+        let (votes, image) = votes.entry(one.descriptor.digest).or_insert((0, one));
+        *votes += 1;
+        image.is_cached &= is_cached;
     }
     let most = votes
         .into_values()
