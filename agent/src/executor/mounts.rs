@@ -405,19 +405,17 @@ impl Executor {
         let mut view = None;
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
             self.0.volumes.mount(&mount.name)?;
-            let path = PathBuf::from(&mount.source);
-            let is_empty = std::fs::read_dir(&path).is_ok_and(|mut dir| dir.next().is_none());
-            if !mount.copy_up || !is_empty {
+            if !mount.copy_up {
                 continue;
             }
-            if view.is_none() {
-                view = Some(super::rootfs::of_image(layers)?);
-            }
-            if let Some(view) = &view
-                && let Some(from) = view.folder(Path::new(&mount.destination))
-            {
-                crate::volumes::copy_up(&from.path(), &path)?;
-            }
+            self.0.volumes.fill(&mount.name, |path| {
+                let view = match &view {
+                    Some(view) => view,
+                    None => view.insert(super::rootfs::of_image(layers)?),
+                };
+                let from = view.folder(Path::new(&mount.destination));
+                from.map_or(Ok(()), |from| crate::volumes::copy_up(&from.path(), path))
+            })?;
         }
         Ok(())
     }

@@ -1,16 +1,20 @@
 //! Copy-up: an empty volume takes what the image has at its mount point, with
 //! owners, modes, times and extended attributes.
+//!
+//! Invariant: no link in the volume is followed. A container that runs may have it
+//! mounted, and put one in the place of whatever was just made.
 
 use crate::disk;
 use crate::error::Result;
 use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Mode, Timestamps, Uid, XattrFlags, chmodat, chownat, linkat,
-    mknodat, utimensat,
+    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Timestamps, Uid, XattrFlags, chownat,
+    linkat, mknodat, openat2, utimensat,
 };
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::{self, Metadata};
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -20,23 +24,44 @@ const ENTRIES_MAX: usize = 2_000_000;
 /// kernel's own limit for both.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// Fills `volume` from `image` (a folder in a mounted view of the image)
-/// when the volume is empty; otherwise touches nothing. Says whether it did.
-pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<bool> {
-    let mut entries = fs::read_dir(volume).map_err(|e| disk::failure("read", volume, &e))?;
-    if entries.next().is_some() {
-        return Ok(false);
+/// An entry of a volume, by its open folder.
+struct Spot {
+    _folder: OwnedFd,
+    /// Leads through that folder, whatever it is called by now.
+    path: PathBuf,
+}
+
+impl Spot {
+    /// What is, or is to be, at `place` in the volume.
+    fn of(volume: &OwnedFd, place: &Path) -> io::Result<Self> {
+        let parent = Path::new(".").join(place.parent().unwrap_or(place));
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let folder = openat2(
+            volume,
+            parent,
+            flags,
+            Mode::empty(),
+            ResolveFlags::NO_SYMLINKS,
+        )?;
+        let path = name_of(&folder).join(place.file_name().unwrap_or(".".as_ref()));
+        Ok(Self {
+            _folder: folder,
+            path,
+        })
     }
-    let from = match fs::symlink_metadata(image) {
-        Ok(from) if from.is_dir() => from,
-        _ => return Ok(false),
-    };
-    if let Err((path, e)) = copy_tree(image, volume) {
+}
+
+fn name_of(fd: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
+/// Fills an empty `volume` from `image`, a folder in a mounted view of the image.
+pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
+    let top = fs::File::open(volume).map_err(|e| disk::failure("read", volume, &e))?;
+    copy_tree(image, &top.into()).map_err(|(path, e)| {
         take_back(image, volume);
-        return Err(disk::failure("copy", &path, &e));
-    }
-    attributes(image, volume, &from).map_err(|e| disk::failure("copy", image, &e))?;
-    Ok(true)
+        disk::failure("copy", &path, &e)
+    })
 }
 
 /// Removes what was copied: half of it (a full card) would be taken for the
@@ -52,57 +77,64 @@ fn take_back(image: &Path, volume: &Path) {
     }
 }
 
-/// Copies what is in `from` into `to`, depth first.
-fn copy_tree(from: &Path, to: &Path) -> Result<(), (PathBuf, io::Error)> {
+/// Copies what is in `image` into the volume, depth first.
+fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), (PathBuf, io::Error)> {
     // (device, inode) → the first copy: hard links stay hard links.
     let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
-    let mut folders = vec![(from.to_owned(), to.to_owned())];
-    let mut finished: Vec<(PathBuf, PathBuf, Metadata)> = Vec::new();
+    let mut folders = vec![PathBuf::new()];
+    let mut finished = Vec::new();
     let mut count = 0;
-    while let Some((source, target)) = folders.pop() {
+    while let Some(folder) = folders.pop() {
+        let source = image.join(&folder);
         let at = |e| (source.clone(), e);
         for entry in fs::read_dir(&source).map_err(at)? {
             count += 1;
             if count > ENTRIES_MAX {
                 return Err((source, io::Error::other("too many entries to copy")));
             }
-            let path = entry.map_err(at)?.path();
-            let copy = target.join(path.file_name().unwrap_or_default());
+            let place = folder.join(entry.map_err(at)?.file_name());
+            let path = image.join(&place);
             let meta = fs::symlink_metadata(&path).map_err(|e| (path.clone(), e))?;
+            copy_entry(&path, (volume, &place), &meta, &mut links).map_err(|e| (path, e))?;
             if meta.is_dir() {
-                fs::create_dir(&copy).map_err(|e| (copy.clone(), e))?;
-                folders.push((path.clone(), copy.clone()));
-                finished.push((path, copy, meta));
-            } else {
-                copy_entry(&path, &copy, &meta, &mut links).map_err(|e| (path, e))?;
+                folders.push(place);
             }
         }
+        finished.push(folder);
     }
     // Last, since entries made inside a folder change its times.
-    for (path, copy, meta) in finished.iter().rev() {
-        attributes(path, copy, meta).map_err(|e| (path.clone(), e))?;
+    for place in finished.iter().rev() {
+        let path = image.join(place);
+        let describe = || attributes(&path, &Spot::of(volume, place)?.path, &fs::metadata(&path)?);
+        describe().map_err(|e| (path.clone(), e))?;
     }
     Ok(())
 }
 
 fn copy_entry(
     from: &Path,
-    to: &Path,
+    (volume, place): (&OwnedFd, &Path),
     meta: &Metadata,
     links: &mut HashMap<(u64, u64), PathBuf>,
 ) -> io::Result<()> {
+    let spot = Spot::of(volume, place)?;
+    let to = &spot.path;
+    if meta.is_dir() {
+        return fs::create_dir(to);
+    }
     if meta.nlink() > 1 {
         let key = (meta.dev(), meta.ino());
         if let Some(first) = links.get(&key) {
-            return Ok(linkat(CWD, first, CWD, to, AtFlags::empty())?);
+            let first = Spot::of(volume, first)?;
+            return Ok(linkat(CWD, &first.path, CWD, to, AtFlags::empty())?);
         }
-        links.insert(key, to.to_owned());
+        links.insert(key, place.to_owned());
     }
     let kind = meta.file_type();
     if kind.is_symlink() {
         std::os::unix::fs::symlink(fs::read_link(from)?, to)?;
     } else if kind.is_file() {
-        io::copy(&mut fs::File::open(from)?, &mut fs::File::create(to)?)?;
+        io::copy(&mut fs::File::open(from)?, &mut fs::File::create_new(to)?)?;
     } else {
         let made = if kind.is_fifo() {
             FileType::Fifo
@@ -128,14 +160,12 @@ fn attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
         Some(owner.1),
         AtFlags::SYMLINK_NOFOLLOW,
     )?;
-    if !meta.file_type().is_symlink() {
+    // chmod follows links: what is there is opened first, and looked at.
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let made = rustix::fs::open(to, flags, Mode::empty())?;
+    if !FileType::from_raw_mode(rustix::fs::fstat(&made)?.st_mode).is_symlink() {
         // After the owner: a change of owner clears the set-id bits.
-        chmodat(
-            CWD,
-            to,
-            Mode::from_raw_mode(meta.mode() & 0o7777),
-            AtFlags::empty(),
-        )?;
+        rustix::fs::chmod(name_of(&made), Mode::from_raw_mode(meta.mode() & 0o7777))?;
     }
     extended_attributes(from, to)?;
     let times = Timestamps {
@@ -207,7 +237,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn an_empty_volume_takes_the_images_tree_and_a_full_one_does_not() {
+    fn a_volume_takes_the_images_tree_and_follows_no_link_of_its_own() {
         let base = std::env::temp_dir().join(format!("skep-copy-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
         let (image, volume) = (base.join("image"), base.join("volume"));
@@ -218,7 +248,7 @@ mod tests {
         fs::hard_link(image.join("sub/a"), image.join("b")).expect("links");
         std::os::unix::fs::symlink("/nowhere", image.join("l")).expect("links");
 
-        assert!(copy_up(&image, &volume).expect("copies"));
+        copy_up(&image, &volume).expect("copies");
         let copy = fs::metadata(volume.join("sub/a")).expect("is there");
         assert_eq!(copy.permissions().mode() & 0o7777, 0o4711);
         assert_eq!(
@@ -231,15 +261,32 @@ mod tests {
         );
         assert_eq!(tree_size(&volume), 4 + 8);
 
-        fs::write(image.join("later"), "x").expect("writes");
-        assert!(!copy_up(&image, &volume).expect("leaves it"));
-        assert!(!volume.join("later").exists());
-
         fs::write(volume.join("own"), "x").expect("writes");
         take_back(&image, &volume);
         let left = fs::read_dir(&volume).expect("lists");
         let left: Vec<_> = left.flatten().map(|entry| entry.file_name()).collect();
         assert_eq!(left, ["own"]);
+
+        // As a container would have put them there a moment before.
+        let (outside, top) = (
+            base.join("outside"),
+            fs::File::open(&volume).unwrap().into(),
+        );
+        fs::write(&outside, "the host's").expect("writes");
+        std::os::unix::fs::symlink(&outside, volume.join("b")).expect("links");
+        std::os::unix::fs::symlink(&base, volume.join("sub")).expect("links");
+        let (from, links) = (image.join("b"), &mut HashMap::new());
+        let meta = fs::metadata(&from).expect("is there");
+        for place in ["b", "sub/outside", "sub/new"] {
+            links.clear();
+            assert!(
+                copy_entry(&from, (&top, place.as_ref()), &meta, links).is_err(),
+                "{place}"
+            );
+        }
+        attributes(&from, &volume.join("b"), &meta).expect("of the link");
+        assert_eq!(fs::read_to_string(&outside).expect("reads"), "the host's");
+        assert_eq!(fs::metadata(&outside).expect("is there").mode() & 0o4000, 0);
         let _ = fs::remove_dir_all(&base);
     }
 }

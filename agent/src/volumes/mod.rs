@@ -250,6 +250,15 @@ impl Volumes {
         })
     }
 
+    /// Has `fill` do so with a volume's folder if that is empty. Who comes meanwhile
+    /// waits, so that no container starts on half of it.
+    pub(crate) fn fill(&self, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        let (path, turn) = (self.path(name), self.turn(name));
+        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_empty = std::fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
+        if is_empty { fill(&path) } else { Ok(()) }
+    }
+
     /// Takes a volume with driver options off the tree again, unless somebody
     /// uses it. Who is about to use it says so before it asks for the mount:
     /// nobody else mounts it while `is_used` is asked.
