@@ -52,10 +52,10 @@ fn defaults_confine_it() {
 
     // The filter works, also in what is exec'd later.
     // No capability is needed for this one.
-    let ran = sh(&board, &[], "unshare -U true 2>&1; true");
+    let ran = sh(&board, &[], "busybox unshare -U true 2>&1; true");
     assert!(ran.ok().contains("not permitted"), "{ran}");
     let unconfined = ["--security-opt", "seccomp=unconfined"];
-    sh(&board, &unconfined, "unshare -U true").ok();
+    sh(&board, &unconfined, "busybox unshare -U true").ok();
     board
         .docker(&["run", "-d", "--name", "cc", "busybox", "sleep", "1d"])
         .ok();
@@ -371,4 +371,103 @@ fn another_s_namespaces_are_shared_when_offered() {
     board.docker(&["stop", "-t", "0", "open"]).ok();
     sh(&board, &["--pid", "container:open"], "true")
         .refuses("cannot join PID namespace of a non running container");
+}
+
+#[test]
+fn the_hosts_devices_are_bound_in_whole_or_in_part() {
+    let board = Board::start("one");
+    board.load("busybox");
+    let own = fs::read_dir("/dev").expect("devices").count();
+    let whole = ["--privileged", "-v", "/dev:/dev"];
+    assert_eq!(
+        sh(&board, &whole, "ls -A /dev | wc -l").ok(),
+        own.to_string()
+    );
+    let part = ["--privileged", "-v", "/dev/net:/dev/net"];
+    sh(&board, &part, "test -c /dev/net/tun").ok();
+    let twice = [
+        "--device",
+        "/dev/net/tun",
+        "-v",
+        "/dev/net/tun:/dev/net/tun",
+    ];
+    sh(&board, &twice, ": </dev/net/tun").ok();
+    let other = ["-v", "/dev/urandom:/dev/random:ro"];
+    assert_eq!(sh(&board, &other, "stat -c %T /dev/random").ok(), "9");
+    let run = [
+        "run",
+        "-dt",
+        "--name",
+        "cc",
+        "-v",
+        "/dev:/dev",
+        "busybox",
+        "sleep",
+        "1d",
+    ];
+    board.docker(&run).ok();
+    let terminal = board.docker(&["exec", "-t", "cc", "tty"]);
+    assert!(terminal.ok().starts_with("/dev/pts/"), "{terminal}");
+}
+
+#[test]
+fn what_it_mounts_in_a_shared_bind_is_the_hosts_too() {
+    let mut board = Board::prepare(&std::sync::Arc::new(skep_tests::Lan::new()), "one");
+    let folder = board.folder().join("both").display().to_string();
+    board.own_mounts(&format!(
+        "mkdir -p {folder} && mount -t tmpfs none {folder} && mount --make-shared {folder}"
+    ));
+    board.start_agent();
+    board.load("busybox");
+    for (mode, seen) in [("rprivate", ""), ("rshared", "here")] {
+        let bind = format!("{folder}:/m:{mode}");
+        let line = format!("mkdir /m/{mode} && mount -t tmpfs x /m/{mode} && touch /m/{mode}/here");
+        sh(&board, &["--privileged", "-v", &bind], &line).ok();
+        let other = sh(
+            &board,
+            &["-v", &format!("{folder}:/m")],
+            &format!("ls /m/{mode}"),
+        );
+        assert_eq!(other.ok(), seen, "{mode}");
+    }
+}
+
+#[test]
+fn execs_leave_nothing_and_a_link_to_nowhere_is_no_resolver() {
+    let board = Board::start("one");
+    board.load("busybox");
+    board.docker(&["create", "--name", "files", "busybox"]).ok();
+    let (tree, host) = (board.folder().join("tree"), board.host());
+    let line = format!(
+        "export DOCKER_HOST={host}; mkdir {0} && cd {0} && {1} export files | tar -x \
+         && ln -sf ../run/systemd/resolve/stub-resolv.conf etc/resolv.conf && tar -c . | {1} import - system",
+        tree.display(),
+        skep_tests::skep().display()
+    );
+    board.run(&["sh", "-c", &line]).ok();
+    let run = [
+        "run",
+        "-d",
+        "--name",
+        "cc",
+        "--dns",
+        "192.0.2.9",
+        "system",
+        "/bin/sleep",
+        "1d",
+    ];
+    board.docker(&run).ok();
+    let files = || {
+        board
+            .run(&["find", &board.run_dir().join("shim").to_string_lossy()])
+            .out
+    };
+    let before = files();
+    for terminal in ["--tty=false", "--tty=true"] {
+        let told = board.docker(&["exec", terminal, "cc", "/bin/cat", "/etc/resolv.conf"]);
+        assert!(told.ok().contains("192.0.2.9"), "{told}");
+    }
+    skep_tests::until("nothing is left of them", || {
+        (files() == before).then_some(())
+    });
 }

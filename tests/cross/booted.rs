@@ -42,6 +42,7 @@ const CHECKS: &[&str] = &[
     "a container has its limits",
     "its limits change while it runs",
     "statistics tell of it",
+    "who divides its cgroup is entered still",
     "who takes too much is named",
     "a volume is a folder of an NFS server",
 ];

@@ -173,12 +173,8 @@ impl Executor {
             });
         }
         let rest = target.strip_prefix(&mount.destination).unwrap_or(&target);
-        let source = match mount.subpath.is_empty() {
-            true => PathBuf::from(&mount.source),
-            false => rootfs::inside(Path::new(&mount.source), Path::new(&mount.subpath))?,
-        };
         Ok(Place {
-            root: rootfs::of_image(&[source])?,
+            root: rootfs::inside(Path::new(&mount.source), Path::new(&mount.subpath))?,
             path: Path::new("/").join(rest),
             writable: mount.writable,
         })

@@ -123,15 +123,14 @@ impl Executor {
     }
 }
 
-/// A path below a folder of the host, resolved so that it stays there.
-pub(super) fn inside(folder: &Path, below: &Path) -> Result<PathBuf> {
+/// What is at a path below a folder of the host, found so that it stays there; the
+/// folder itself for an empty one. Its name may lead elsewhere a moment later.
+pub(super) fn inside(folder: &Path, below: &Path) -> Result<Root> {
     let failed = |e: rustix::io::Errno| {
         crate::disk::failure("cannot access subpath", &folder.join(below), &e.into())
     };
-    let root = open_root(folder)?;
-    let fd = root.open(below, OFlags::PATH).map_err(failed)?;
-    let link = format!("/proc/self/fd/{}", fd.as_raw_fd());
-    std::fs::read_link(&link).map_err(|e| crate::disk::failure("read", Path::new(&link), &e))
+    let found = open_root(folder)?.open(&Path::new(".").join(below), OFlags::PATH);
+    Ok(Root::of(found.map_err(failed)?))
 }
 
 fn open_root(path: &Path) -> Result<Root> {

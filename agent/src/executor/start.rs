@@ -216,6 +216,7 @@ impl Executor {
         for mount in record.mounts.iter().filter(|mount| mount.kind != "tmpfs") {
             mounts.push(BindMount {
                 source: self.mount_source(mount)?,
+                subpath: PathBuf::from(&mount.subpath),
                 target: PathBuf::from(&mount.destination),
                 read_only: !mount.writable,
                 propagation: mount.propagation.clone(),
@@ -256,10 +257,11 @@ impl Executor {
             return Ok(self.bind_source(&mount.source));
         }
         let source = PathBuf::from(&mount.source);
-        match mount.subpath.is_empty() {
-            true => Ok(source),
-            false => rootfs::inside(&source, Path::new(&mount.subpath)),
+        if !mount.subpath.is_empty() {
+            // The shim would only say that something lacks.
+            rootfs::inside(&source, Path::new(&mount.subpath))?;
         }
+        Ok(source)
     }
 
     /// What is bound where `asked` was asked for.

@@ -42,12 +42,34 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BindMount {
     pub(crate) source: PathBuf,
+    /// Only this of a volume, unless it is empty: the shim finds it below `source`.
+    pub(crate) subpath: PathBuf,
     /// Absolute, in the container.
     pub(crate) target: PathBuf,
     pub(crate) read_only: bool,
     /// `rprivate` when empty, as Docker's.
     pub(crate) propagation: String,
     pub(crate) non_recursive: bool,
+}
+
+/// Devices that every container has, below `/dev`.
+pub(crate) const DEFAULT_DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+
+impl BindMount {
+    /// It lies where the runtime makes things of its own, and fails if there are any:
+    /// so it is in no spec, and the shim mounts it afterwards.
+    pub(crate) fn covers_runtime(&self) -> bool {
+        let Ok(below) = self.target.strip_prefix("/dev") else {
+            return false;
+        };
+        let mut made = DEFAULT_DEVICES.iter().chain(&[""]);
+        made.any(|name| below.as_os_str() == *name)
+    }
+
+    /// What the container mounts in it is to be seen on the host, too.
+    pub(crate) fn is_shared(&self) -> bool {
+        matches!(self.propagation.as_str(), "shared" | "rshared")
+    }
 }
 
 /// A namespace of the container.

@@ -124,7 +124,7 @@ fn system_mounts(inputs: &Inputs, shm: Option<&Path>) -> Vec<Value> {
 
 fn user_mounts(inputs: &Inputs, init: Option<&Path>) -> Result<Vec<Value>> {
     let mut table = Vec::new();
-    for bind in &inputs.mounts {
+    for bind in inputs.mounts.iter().filter(|bind| !bind.covers_runtime()) {
         table.push(bind_mount(bind)?);
     }
     if let Some(binary) = init {

@@ -186,10 +186,13 @@ fn linux(inputs: &Inputs, facts: &Facts, resources: Value) -> Result<Value> {
             None => default.iter().map(|p| (*p).to_owned()).collect(),
         }
     };
+    // There the host's own node is; its rule stays.
+    let binds = || inputs.mounts.iter().filter(|bind| !bind.covers_runtime());
+    let is_bound = |path: &Path| binds().any(|bind| path.starts_with(&bind.target));
     let devices: Vec<Value> = facts
         .devices
         .iter()
-        .filter(|d| !d.permissions.is_empty())
+        .filter(|d| !d.permissions.is_empty() && !is_bound(&d.path))
         .map(|d| {
             json!({
                 "path": d.path, "type": if d.block { "b" } else { "c" },
@@ -227,7 +230,7 @@ fn namespaces(inputs: &Inputs, facts: &Facts) -> Result<Vec<Value>> {
     let private = match host.cgroupns_mode.as_str() {
         "private" => true,
         "host" => false,
-        _ => facts.machine.cgroup_v2 && !host.privileged,
+        _ => facts.machine.cgroup_v2,
     };
     if private {
         list.push(json!({"type": "cgroup"}));
@@ -368,7 +371,7 @@ mod tests {
         inputs.network = Namespace::Host;
         inputs.create.host.uts_mode = "host".to_owned();
         let plan = runtime_spec(&inputs, &facts()).unwrap();
-        assert_eq!(kinds(&plan), ["mount", "ipc"]);
+        assert_eq!(kinds(&plan), ["mount", "ipc", "cgroup"]);
         assert_eq!(plan.seccomp, seccomp::Choice::Unconfined);
         assert_eq!(plan.spec["linux"]["maskedPaths"], json!([]));
         assert_eq!(plan.spec["linux"]["sysctl"], json!({}));

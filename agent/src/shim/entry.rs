@@ -9,7 +9,7 @@ use super::record::ExitRecord;
 use super::session::Session;
 use super::verdict;
 use super::wire::{Answer, Failure, LAUNCH_BYTES_MAX, Launch, Started, WAITING_MAX};
-use super::{cgroup, files, init, rootfs};
+use super::{binds, cgroup, files, init, rootfs};
 use rustix::mount::MountPropagationFlags;
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -155,6 +155,7 @@ fn place_init(binary: Option<&OwnedFd>, launch: &Launch, at: &Path) -> std::io::
 /// Makes the container. On failure nothing of it runs.
 fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     let bundle = Bundle::of(launch);
+    let late = binds::take_late(&launch.inputs.mounts).map_err(|e| failure("bind mounts", e))?;
     let prepare = || -> std::io::Result<OwnedFd> {
         std::fs::create_dir_all(&bundle.0)?;
         let init = launch.inputs.create.host.init == Some(true);
@@ -181,11 +182,12 @@ fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     match kernel::fork().map_err(|e| failure("shim", e))? {
         Fork::Child => {
             drop(pending);
-            maker::make(launch, ends, &verdict)
+            maker::make(launch, &late, ends, &verdict)
         }
         Fork::Parent(_) => {
             drop(verdict);
             drop(ends);
+            drop(late);
         }
     }
     let mut started = pending

@@ -3,7 +3,7 @@
 
 use super::rootfs::open_below;
 use super::{cgroup, kernel};
-use crate::oci::{BindMount, Device, Facts, Inputs};
+use crate::oci::{BindMount, DEFAULT_DEVICES, Device, Facts, Inputs};
 use rustix::fs::{Mode, OFlags};
 use skep_control::model::HostConfig;
 use std::collections::BTreeSet;
@@ -114,9 +114,6 @@ pub(super) fn unknown_sysctl(host: &HostConfig) -> Option<PathBuf> {
     unknown.min_by_key(|file| file.components().any(|part| part.as_os_str() == "conf"))
 }
 
-/// Devices that every container has, below `/dev`.
-const DEFAULT: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
-
 fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
     let host = &inputs.create.host;
     let mut found = Vec::new();
@@ -143,7 +140,7 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
         }
     }
     // A privileged container has them all, and every one a few: once is enough.
-    let mut paths: BTreeSet<PathBuf> = DEFAULT
+    let mut paths: BTreeSet<PathBuf> = DEFAULT_DEVICES
         .iter()
         .map(|name| Path::new("/dev").join(name))
         .collect();
@@ -202,7 +199,7 @@ fn walk(folder: &Path, target: &Path, permissions: &str, found: &mut Vec<Device>
         let Ok(kind) = entry.file_type() else {
             continue;
         };
-        if known(&OWN) || known(&DEFAULT) || found.len() >= DEVICES_MAX {
+        if known(&OWN) || known(&DEFAULT_DEVICES) || found.len() >= DEVICES_MAX {
             continue;
         }
         let (from, to) = (entry.path(), target.join(&name));

@@ -6,10 +6,11 @@
 //! dumpable go with it, and the shim stays as small as it was born. What it
 //! leaves behind is the shim's child, because the shim is a subreaper.
 
+use super::binds::Late;
 use super::executor::{Confined, reason, start_failure};
 use super::verdict::Verdict;
 use super::wire::{ExecSpec, Failure, Launch, Started};
-use super::{cgroup, devices, facts, kernel, overheard, rootfs, shm};
+use super::{binds, cgroup, devices, facts, kernel, overheard, rootfs, shm};
 use crate::error::Error;
 use crate::oci::{self, Plan, seccomp};
 use libcontainer::container::builder::ContainerBuilder;
@@ -169,20 +170,28 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Makes and starts the container; tells `verdict` and ends the process.
-pub(super) fn make(launch: &Launch, ends: Ends, verdict: &Verdict) -> ! {
-    match create(launch, ends, verdict) {
+pub(super) fn make(launch: &Launch, late: &[Late], ends: Ends, verdict: &Verdict) -> ! {
+    match create(launch, late, ends, verdict) {
         Ok(started) => verdict.start(started),
         Err(failure) => verdict.fail(&failure),
     }
     kernel::exit_now(0)
 }
 
-fn create(launch: &Launch, ends: Ends, verdict: &Verdict) -> Result<Started, Failure> {
+fn create(
+    launch: &Launch,
+    late: &[Late],
+    ends: Ends,
+    verdict: &Verdict,
+) -> Result<Started, Failure> {
     let bundle = Bundle::of(launch);
-    let inputs = &launch.inputs;
     let io = |what: &'static str| {
         move |e: std::io::Error| create_failure(false, &format!("{what}: {e}"))
     };
+    let mut inputs = launch.inputs.clone();
+    binds::pin_parts(&mut inputs.mounts, &bundle.0).map_err(io("cannot access subpath"))?;
+    binds::make_way(&bundle.root()).map_err(io("the root file system"))?;
+    let inputs = &inputs;
     let gathered = facts::gather(inputs, &bundle.root(), bundle.init());
     let mut facts = gathered.map_err(|e| Failure {
         exit_code: 127,
@@ -209,12 +218,13 @@ fn create(launch: &Launch, ends: Ends, verdict: &Verdict) -> Result<Started, Fai
     let terminal = inputs.create.config.tty.then(|| bundle.console());
     cgroup::make_parent(&inputs.cgroup_path);
     let overheard = overheard::listen();
-    let mut container = builder(&launch.id, &bundle, executor, terminal, ends)?
+    let mut container = builder(&launch.id, &bundle.state(), executor, terminal, ends)?
         .as_init(&bundle.0)
         .with_systemd(false)
         .build()
         .map_err(|e| not_made(inputs, &bundle.root(), &overheard.explain(chain(&e))))?;
     let pid = container.pid().map_or(0, |pid| pid.as_raw());
+    binds::mount_late(late, pid).map_err(io("bind mounts"))?;
     cgroup::limit_pids(&inputs.cgroup_path, &inputs.create.host)
         .map_err(io("limit of processes"))?;
     let mut warnings = plan.warnings;
@@ -242,14 +252,14 @@ fn lent(spec: &serde_json::Value) -> bool {
 
 fn builder(
     id: &str,
-    bundle: &Bundle,
+    state: &Path,
     executor: Confined,
     terminal: Option<PathBuf>,
     ends: Ends,
 ) -> Result<ContainerBuilder, Failure> {
     let tenant = executor.tenant;
     let mut builder = ContainerBuilder::new(id.to_owned(), SyscallType::default())
-        .with_root_path(bundle.state())
+        .with_root_path(state)
         .map_err(|e| create_failure(tenant, &chain(&e)))?
         .with_executor(executor)
         .with_console_socket(terminal);
@@ -305,11 +315,45 @@ impl Joining<'_> {
     pub(super) fn console(&self) -> PathBuf {
         self.bundle.0.join(format!("console-{}.sock", self.number))
     }
+
+    /// A state of libcontainer's that is this exec's alone, and goes with it: it leaves
+    /// a socket there each time, and health checks would fill the run folder with them.
+    fn state(&self) -> PathBuf {
+        self.bundle.0.join(format!("exec-{}", self.number))
+    }
+
+    /// Makes that; gives the file in it that says `process`.
+    fn prepare(&self, process: &serde_json::Value) -> std::io::Result<PathBuf> {
+        const STATE: &str = "state.json";
+        let (own, file) = (
+            self.state().join(self.id),
+            self.state().join("process.json"),
+        );
+        std::fs::create_dir_all(&own)?;
+        std::fs::hard_link(
+            self.bundle.state().join(self.id).join(STATE),
+            own.join(STATE),
+        )?;
+        std::fs::write(&file, process.to_string())?;
+        Ok(file)
+    }
+
+    /// Where the first process has moved below the container's cgroup, as systemd and
+    /// dockerd do: version 2 lets nobody into one that has controllers for others.
+    fn sub_cgroup(&self, spec: &serde_json::Value) -> Option<String> {
+        let own = spec.pointer("/linux/cgroupsPath")?.as_str()?;
+        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.init)).ok()?;
+        // Version 1 has a line for each hierarchy before that one.
+        let (_, below) = groups.strip_prefix("0::")?.split_once(&format!("{own}/"))?;
+        Some(below.trim_end().to_owned())
+    }
 }
 
 /// Starts a process in the container; tells `verdict` and ends the process.
 pub(super) fn join(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> ! {
-    match enter(joining, ends, verdict) {
+    let entered = enter(joining, ends, verdict);
+    let _ = std::fs::remove_dir_all(joining.state());
+    match entered {
         Ok(pid) => verdict.start(Started {
             pid,
             ..Started::default()
@@ -354,8 +398,7 @@ fn enter(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> Result<i32, Fa
         };
         facts::find_folder(&root, Path::new(folder)).map_err(|e| create_failure(true, &told(e)))?;
     }
-    let file = bundle.0.join(format!("exec-{}.json", joining.number));
-    std::fs::write(&file, process.to_string()).map_err(io)?;
+    let file = joining.prepare(&process).map_err(io)?;
     ends.give_to(user.uid, user.gid);
     let executor = Confined {
         filter: read_filter(bundle).map_err(io)?,
@@ -366,13 +409,12 @@ fn enter(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> Result<i32, Fa
     };
     let terminal = exec.tty.then(|| joining.console());
     let overheard = overheard::listen();
-    let joined = builder(joining.id, bundle, executor, terminal, ends)?
+    builder(joining.id, &joining.state(), executor, terminal, ends)?
         .as_tenant()
         .with_process(Some(&file))
+        .with_sub_cgroup(joining.sub_cgroup(&spec))
         .with_detach(true)
-        .build();
-    let _ = std::fs::remove_file(&file);
-    joined
+        .build()
         .map(|pid| pid.as_raw())
         .map_err(|e| create_failure(true, &overheard.explain(chain(&e))))
 }

@@ -24,6 +24,7 @@
 //!                                        exit: TASK/exit, then the shim ends
 //! ```
 
+mod binds;
 pub(crate) mod cgroup;
 pub(crate) mod client;
 mod client_side;

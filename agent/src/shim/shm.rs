@@ -6,11 +6,10 @@
 //! it is never seen in the shim's own mount namespace, where the bundle is
 //! removed with all that is in it.
 
+use super::binds::among_mounts;
 use super::kernel;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use std::fs::File;
 use std::io::Result;
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -24,16 +23,15 @@ use std::path::Path;
 pub(super) fn borrow(ipc: &Path, at: &Path) -> Result<()> {
     std::fs::create_dir_all(at)?;
     kernel::own_mounts()?;
-    let own = File::open("/proc/self/ns/mnt")?;
-    let other = File::open(ipc.with_file_name("mnt"))?;
-    let into = |namespace: &File| {
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))
-    };
-    into(&other)?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let tree = open_tree(CWD, "/dev/shm", flags | OpenTreeFlags::AT_SYMLINK_NOFOLLOW);
-    into(&own)?;
-    let from = tree?;
+    let copy = || {
+        Ok(open_tree(
+            CWD,
+            "/dev/shm",
+            flags | OpenTreeFlags::AT_SYMLINK_NOFOLLOW,
+        )?)
+    };
+    let from = among_mounts(&ipc.with_file_name("mnt"), copy)?;
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
     Ok(move_mount(from.as_fd(), "", CWD, at, flags)?)
 }

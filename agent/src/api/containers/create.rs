@@ -136,7 +136,7 @@ fn defaults(host: &mut HostConfig, facts: &NodeFacts) {
     fill(&mut host.restart_policy.name, "no");
     fill(&mut host.ipc_mode, "private");
     fill(&mut host.runtime, "runc");
-    let cgroup_namespace = if facts.cgroup_version >= 2 && !host.privileged {
+    let cgroup_namespace = if facts.cgroup_version >= 2 {
         "private"
     } else {
         "host"

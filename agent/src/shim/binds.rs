@@ -1,0 +1,153 @@
+//! Binds that libcontainer cannot make as they are asked for.
+//!
+//! | bind | why not | instead |
+//! |---|---|---|
+//! | a part of a volume | who has the whole could put a link in its place meanwhile | it is pinned first |
+//! | `/dev`, or a device that all have | it makes its own there | mounted over those |
+//! | `shared` | the shim's mounts only follow the host's | a copy of the host's, over its own |
+//! | on a link to nowhere in `/etc` | there is nothing to mount on | the link goes |
+//!
+//! Invariant: none of them is ever seen in the shim's own mount namespace, where the
+//! bundle is removed with all that is in it.
+
+use super::kernel;
+use super::rootfs::open_below;
+use crate::oci::BindMount;
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags};
+use rustix::io::Errno;
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree,
+};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::fs::File;
+use std::io::Result;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const COPY: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC);
+/// What the agent writes for each container, in `/etc`.
+const GENERATED: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
+
+/// A mount that is nowhere yet, and is to be in the container once that is made.
+pub(super) struct Late {
+    tree: OwnedFd,
+    target: PathBuf,
+    read_only: bool,
+    is_shared: bool,
+}
+
+/// Copies those that come late; the caller has the host's mounts still.
+pub(super) fn take_late(binds: &[BindMount]) -> Result<Vec<Late>> {
+    let late = binds
+        .iter()
+        .filter(|bind| bind.covers_runtime() || bind.is_shared());
+    late.map(|bind| {
+        Ok(Late {
+            tree: copy_of(bind)?,
+            target: bind.target.clone(),
+            read_only: bind.read_only,
+            is_shared: !bind.covers_runtime(),
+        })
+    })
+    .collect()
+}
+
+/// Mounts them for the container whose first process waits for its start. The
+/// caller has one thread and names no relative path.
+pub(super) fn mount_late(late: &[Late], pid: i32) -> Result<()> {
+    if late.is_empty() {
+        return Ok(());
+    }
+    let namespace = PathBuf::from(format!("/proc/{pid}/ns/mnt"));
+    among_mounts(&namespace, || late.iter().try_for_each(Late::mount))
+}
+
+impl Late {
+    fn mount(&self) -> Result<()> {
+        // Terminals stay the container's own: libcontainer makes none of the host's.
+        let own = [("/dev/pts", "/dev/pts"), ("/dev/pts/ptmx", "/dev/ptmx")];
+        let own = own.iter().filter(|_| self.target == Path::new("/dev"));
+        let own = own.map(|(from, to)| Ok((open_tree(CWD, *from, COPY)?, Path::new(to))));
+        let own: Vec<(OwnedFd, &Path)> = own.collect::<Result<_>>()?;
+        attach(&self.tree, &self.target)?;
+        if !self.is_shared {
+            // A copy is the host's peer: what is mounted in it would be there, too.
+            let follows = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
+            rustix::mount::mount_change(&self.target, follows)?;
+        }
+        if self.read_only {
+            rustix::mount::mount_remount(&self.target, MountFlags::BIND | MountFlags::RDONLY, "")?;
+        }
+        let mut own = own.iter().filter(|(_, to)| to.exists());
+        own.try_for_each(|(tree, to)| attach(tree, to))
+    }
+}
+
+fn attach(tree: &OwnedFd, at: &Path) -> Result<()> {
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    Ok(move_mount(tree, "", CWD, at, flags)?)
+}
+
+/// Does something in another mount namespace, named by its file, and comes back.
+pub(super) fn among_mounts<T>(namespace: &Path, act: impl FnOnce() -> Result<T>) -> Result<T> {
+    let (own, other) = (File::open("/proc/self/ns/mnt")?, File::open(namespace)?);
+    let into = |namespace: &File| {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))
+    };
+    into(&other)?;
+    let done = act();
+    into(&own)?;
+    done
+}
+
+/// Mounts the parts of volumes in `folder`, and has the binds name them there; in a
+/// mount namespace that is the caller's alone from now on.
+pub(super) fn pin_parts(binds: &mut [BindMount], folder: &Path) -> Result<()> {
+    let parts = binds
+        .iter_mut()
+        .filter(|bind| !bind.subpath.as_os_str().is_empty());
+    for (number, bind) in parts.enumerate() {
+        if number == 0 {
+            kernel::own_mounts()?;
+        }
+        let (tree, at) = (copy_of(bind)?, folder.join(format!("part-{number}")));
+        match FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode).is_dir() {
+            true => std::fs::create_dir_all(&at)?,
+            false => drop(File::create(&at)?),
+        }
+        attach(&tree, &at)?;
+        (bind.source, bind.subpath) = (at, PathBuf::new());
+    }
+    Ok(())
+}
+
+/// Takes links to nowhere from where the generated files go, as in images of whole
+/// systems that name systemd's resolver.
+pub(super) fn make_way(root: &Path) -> Result<()> {
+    let root = rustix::fs::open(root, PLACE, Mode::empty())?;
+    let open = |path: &Path| open_below(&root, path, PLACE, Mode::empty());
+    let etc = Path::new("etc");
+    for name in GENERATED {
+        if matches!(open(&etc.join(name)), Err(Errno::NOENT)) {
+            // Else nothing is there, which is as good.
+            let _ = open(etc).and_then(|etc| rustix::fs::unlinkat(etc, name, AtFlags::empty()));
+        }
+    }
+    Ok(())
+}
+
+/// The source of a bind as a mount of its own.
+fn copy_of(bind: &BindMount) -> Result<OwnedFd> {
+    let mut source = rustix::fs::open(&bind.source, PLACE, Mode::empty())?;
+    if !bind.subpath.as_os_str().is_empty() {
+        source = open_below(&source, &bind.subpath, PLACE, Mode::empty())?;
+    }
+    let mut flags = COPY;
+    flags.set(OpenTreeFlags::AT_RECURSIVE, !bind.non_recursive);
+    Ok(open_tree(
+        &source,
+        "",
+        flags | OpenTreeFlags::AT_EMPTY_PATH,
+    )?)
+}
