@@ -236,10 +236,9 @@ impl Transport {
                 "the node was removed from the cluster",
             );
         }
-        for slot in members.slots.values() {
-            if let Some(link) = slot.link()
-                && let Err(error) = link.shown().and_then(|shown| judge.still(&shown))
-            {
+        let links = |slot: &Arc<Slot>| slot.state().links().cloned().collect::<Vec<_>>();
+        for link in members.slots.values().flat_map(links) {
+            if let Err(error) = link.shown().and_then(|shown| judge.still(&shown)) {
                 log::warn!("node {}: {error}; connection closed", link.node);
                 close(
                     &link.connection,
@@ -405,7 +404,7 @@ impl Shared {
     fn cut(&self, slot: &Slot, code: CloseCode, why: &str) {
         let mut state = slot.state();
         state.give_up();
-        if let Some(link) = &state.link {
+        for link in state.links() {
             close(&link.connection, code, why);
         }
     }
@@ -435,7 +434,7 @@ impl Shared {
             slot.or_insert_with(|| Arc::new(Slot::new(link.node.clone(), addr)))
                 .clone()
         };
-        if slot.state().lingering >= limits::LINGERING_MAX {
+        if !slot.state().make_room() {
             close(&link.connection, CloseCode::Busy, "too many connections");
             return;
         }
@@ -491,7 +490,7 @@ impl Shared {
                     false => state.dial.failed(spread()),
                 }
             } else {
-                state.lingering = state.lingering.saturating_sub(1);
+                state.lingering.retain(|it| !Arc::ptr_eq(it, link));
             }
             is_it
         };

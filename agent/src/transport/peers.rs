@@ -7,7 +7,7 @@
 //! one message after another. Nothing is keyed by an address.
 
 use super::limits;
-use super::link::Link;
+use super::link::{CloseCode, Link, close};
 use super::queue::{Frame, Pushed, Queue};
 use skep_control::model::NodeId;
 use skep_control::wire::Lane;
@@ -39,8 +39,8 @@ pub(super) struct SlotState {
     queues: [Queue; LANES],
     datagrams: VecDeque<Vec<u8>>,
     pub(super) link: Option<Arc<Link>>,
-    /// Connections that were replaced and are not closed yet.
-    pub(super) lingering: usize,
+    /// Connections that were replaced and are not closed yet, the oldest first.
+    pub(super) lingering: Vec<Arc<Link>>,
     pub(super) dial: Dial,
     /// Who waits for a connection; dropped when there is none to be had.
     pub(super) waiting: Vec<Sender<Arc<Link>>>,
@@ -109,7 +109,7 @@ impl Slot {
                 queues: Default::default(),
                 datagrams: VecDeque::new(),
                 link: None,
-                lingering: 0,
+                lingering: Vec::new(),
                 dial: Dial {
                     told,
                     seen: None,
@@ -181,11 +181,11 @@ impl Slot {
                 if at_once && new.dialed != is_own_lower {
                     state.link = Some(old);
                     new.supersede();
-                    state.lingering += 1;
+                    state.lingering.push(new.clone());
                     return Settled::Loses;
                 }
                 old.supersede();
-                state.lingering += 1;
+                state.lingering.push(old.clone());
                 // Of two dialed at once one may be made before a promotion
                 // and one after it.
                 let roles = |link: &Link| (link.own_role, link.role);
@@ -205,6 +205,27 @@ impl Slot {
 }
 
 impl SlotState {
+    /// Every connection on which the node can still say something.
+    pub(super) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
+        self.link.iter().chain(&self.lingering)
+    }
+
+    /// Whether one more may linger. One that a stream has kept for long makes way:
+    /// who follows a log for months is not to keep newer certificates out.
+    pub(super) fn make_room(&mut self) -> bool {
+        let is_full = self.lingering.len() >= limits::LINGERING_MAX;
+        let is_old = |link: &Arc<Link>| link.since.elapsed() >= limits::IDLE;
+        if is_full && self.lingering.first().is_some_and(is_old) {
+            close(
+                &self.lingering.remove(0).connection,
+                CloseCode::Replaced,
+                "replaced",
+            );
+            return true;
+        }
+        !is_full
+    }
+
     /// Whether anything needs a connection.
     pub(super) fn wants(&mut self) -> bool {
         self.waiting.retain(|waiting| !waiting.is_closed());

@@ -44,6 +44,21 @@ fn a_removed_node_is_cut_off_and_stays_so() {
 }
 
 #[test]
+fn a_removed_node_keeps_no_older_connection_by_a_stream() {
+    smol::future::block_on(async {
+        let (_, two, one) = joined([NodeRole::Manager; 2]).await;
+        let _ours = within(two.transport.open(&one.contact(), Kind::Api)).await;
+        let _theirs = one.next().await;
+        let slot = one.transport.0.slot(&two.contact()).expect("it is known");
+        let older = slot.link().expect("they are connected");
+        let _newer = two.raw(&one).await;
+        until(|| !older.is_current()).await;
+        one.transport.trust(&trust(&[], &[&two])).expect("trusts");
+        assert!(older.connection.close_reason().is_some());
+    });
+}
+
+#[test]
 fn a_peer_that_restarts_elsewhere_is_the_same_peer() {
     smol::future::block_on(async {
         let authority = authority();
