@@ -65,6 +65,15 @@ impl Error {
         }
     }
 
+    /// Whether the disk had no room.
+    pub(crate) fn is_full(&self) -> bool {
+        self.kind == Kind::Internal
+            && self
+                .message
+                .to_lowercase()
+                .contains("no space left on device")
+    }
+
     /// The disk or the store failed.
     pub fn internal(message: impl Into<String>) -> Self {
         Self {

@@ -155,6 +155,7 @@ pub(crate) fn unpack_variant(
     }
     let packed = inner.packed(&manifest.layers, &config.rootfs.diff_ids);
     inner.check_room(0, packed)?;
+    let spare = inner.free()?.saturating_sub(packed);
     let layers = manifest.layers.iter().zip(&config.rootfs.diff_ids);
     for (depth, (layer, diff_id)) in layers.enumerate() {
         let place = Place {
@@ -162,13 +163,17 @@ pub(crate) fn unpack_variant(
             diff_id: *diff_id,
             blob: layer.digest,
         };
-        lease.ensure(place, &mut |current| {
+        let unpacked = lease.ensure(place, &mut |current| {
             progress(LoadProgress {
                 layer: *diff_id,
                 current,
                 total: layer.size,
             });
-        })?;
+        });
+        if unpacked.as_ref().is_err_and(Error::is_full) {
+            inner.outgrew(layer, spare);
+        }
+        unpacked?;
     }
     Ok(())
 }

@@ -94,6 +94,9 @@ pub(crate) struct Inner {
 pub(crate) struct State {
     pub(crate) table: Table,
     pub(crate) pins: lease::Pins,
+    /// Blobs whose folders did not fit: bytes that they need more than they have, and
+    /// when that was seen.
+    outgrown: BTreeMap<Digest, (u64, std::time::Instant)>,
     /// Layers unpacked since the store was opened, with their bytes; durable
     /// only once the table has them too.
     pub(crate) unpacked: BTreeMap<Digest, u64>,

@@ -10,7 +10,11 @@ use crate::{
     reference::Reference,
     store::{Inner, Record, State, Store, chain_ids, layers::empty_trash, lock},
 };
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 /// Most layers are packed to half their size; as a folder none is smaller.
 const UNPACKED: u64 = 2;
@@ -72,15 +76,24 @@ impl Store {
     /// Whether an image, by what its tags point to, came for a task from the registry
     /// that the name says; `None`: it is not here.
     #[must_use]
-    pub fn is_cached(&self, target: &Digest, name: &crate::Reference) -> Option<bool> {
+    pub fn is_cached(&self, target: &Digest, name: &Reference) -> Option<bool> {
         let state = lock(&self.inner.state);
         Some(state.table.records.get(target)?.is_cached_of(name))
     }
 
+    /// Says of one that another node gave that it is of that registry.
+    pub fn note_registry(&self, target: &Digest, name: &Reference) -> Result<()> {
+        self.inner.commit(|table, _| {
+            if let Some(record) = table.records.get_mut(target) {
+                record.repositories.insert(name.repository());
+            }
+        })
+    }
+
     /// As [`Store::came_by_itself`], of one from the registry that the name says. The
     /// name's tag leads to it from now on, unless a person's image has that.
-    pub fn came_from_registry(&self, target: &Digest, name: &crate::Reference) -> Result<()> {
-        let tag = crate::Reference {
+    pub fn came_from_registry(&self, target: &Digest, name: &Reference) -> Result<()> {
+        let tag = Reference {
             digest: None,
             ..name.clone()
         };
@@ -118,7 +131,13 @@ impl Store {
 struct Card {
     size: u64,
     free: u64,
+    /// Percent of its inodes that are taken: small files use these up first.
+    files: u64,
 }
+
+/// For so long a layer is taken to be as large as it turned out: the card may have
+/// been filled by another meanwhile.
+const REMEMBERED: Duration = Duration::from_secs(3600);
 
 impl Inner {
     /// A full card stops more than an image: what cannot fit is refused early,
@@ -170,12 +189,33 @@ impl Inner {
             |blob: &Digest| !self.blobs.husks.is_packed(blob) && self.blobs.size(blob).is_some();
         let (mut staying, mut largest) = (0_u64, 0);
         for (depth, layer) in packed {
+            let more = state.outgrown.get(&layer.digest);
+            let more = more.filter(|(_, at)| at.elapsed() < REMEMBERED);
+            staying = staying.saturating_add(more.map_or(0, |(bytes, _)| *bytes));
             match diff_ids.get(depth) == Some(&layer.digest) && !is_folder(&layer.digest) {
                 true => largest = layer.size.max(largest),
                 false => staying = staying.saturating_add(layer.size),
             }
         }
         staying.saturating_add(largest)
+    }
+
+    /// Bytes that are free.
+    pub(crate) fn free(&self) -> Result<u64> {
+        Ok(self.card()?.free)
+    }
+
+    /// A layer filled the card, though `spare` bytes more were free than its image was
+    /// thought to need. A task tries again and again: from now on that is refused
+    /// before anything is written.
+    pub(crate) fn outgrew(&self, layer: &Descriptor, spare: u64) {
+        let outgrown = &mut lock(&self.state).outgrown;
+        outgrown.retain(|_, (_, at)| at.elapsed() < REMEMBERED);
+        let (more, at) = outgrown.entry(layer.digest).or_insert((0, Instant::now()));
+        (*more, *at) = (
+            more.saturating_add(spare).saturating_add(layer.size),
+            Instant::now(),
+        );
     }
 
     fn card(&self) -> Result<Card> {
@@ -185,6 +225,10 @@ impl Inner {
         Ok(Card {
             size: bytes(used.saturating_add(at.f_bavail)),
             free: bytes(at.f_bavail),
+            // Some file systems have no such limit, and say 0.
+            files: (at.f_files.saturating_sub(at.f_ffree).saturating_mul(100))
+                .checked_div(at.f_files)
+                .unwrap_or(0),
         })
     }
 
@@ -204,7 +248,8 @@ impl Inner {
         loop {
             let card = self.card()?;
             let mark = card.size / 100 * u64::from(keeper.mark);
-            if (card.size - card.free).saturating_add(needed) <= mark {
+            let fits = (card.size - card.free).saturating_add(needed) <= mark;
+            if fits && card.files <= u64::from(keeper.mark) {
                 return Ok(freed);
             }
             let in_use = (keeper.in_use)();

@@ -9,8 +9,10 @@ use crate::{
 use serde_json::json;
 use std::{
     cell::Cell,
+    ffi::CString,
     fs,
     io::{self, Read},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     path::{Path, PathBuf},
 };
 
@@ -215,4 +217,54 @@ fn plain_layers_of_another_base_need_room_for_all_their_folders() {
     let contents = [Digest::of(b"to come"), second, third];
     let layers = contents.map(|content| Descriptor::new("", content, 10));
     assert_eq!(store.inner.packed(&layers, &contents), 30);
+}
+
+/// Else a task that tries again and again would fill the card each time.
+#[test]
+fn a_layer_that_filled_the_card_is_refused_before_it_is_unpacked_again() {
+    on_card("size=12m", |card| {
+        let store = Store::open(card).unwrap();
+        let content = [super::parts::noise(1, 1 << 20), vec![0; 14 << 20]].concat();
+        let layer = Tar::new().file("file", content).done();
+        let mut layout = Layout::default();
+        let image = layout.image(&Platform::host().to_string(), &[(gzip(&layer), layer)]);
+        layout.name(image, "large:1");
+        let [first, second] = [1, 2].map(|_| load(&store, &layout.tar()).unwrap_err());
+        assert!(first.is_full(), "{first}");
+        assert!(second.message.contains("the layers need"), "{second}");
+        assert_clean(card);
+    });
+}
+
+#[test]
+fn images_go_when_small_files_have_used_up_the_card() {
+    on_card("size=1g,nr_inodes=400", |card| {
+        let store = open(card);
+        let files = (0..350).fold(Tar::new(), |tar, number| {
+            tar.file(&format!("f{number}"), "x")
+        });
+        load(&store, &layout("many:1", &[files.done()]).tar()).unwrap();
+        let target = store.resolve("many:1", None).unwrap().target.digest;
+        store.came_by_itself(&target).unwrap();
+        store.keep_below(85, Box::new(Default::default), Box::new(|_| false));
+        store.tidy().unwrap();
+        assert!(store.ids().is_empty());
+    });
+}
+
+/// With a tmpfs of these options, which goes also when the test fails.
+fn on_card(options: &str, test: impl FnOnce(&Path)) {
+    use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+    let (folder, options) = (tempfile::tempdir().unwrap(), CString::new(options).unwrap());
+    let mounted = mount(
+        "card",
+        folder.path(),
+        "tmpfs",
+        MountFlags::empty(),
+        &*options,
+    );
+    mounted.expect("root may mount");
+    let ended = catch_unwind(AssertUnwindSafe(|| test(folder.path())));
+    unmount(folder.path(), UnmountFlags::DETACH).unwrap();
+    ended.unwrap_or_else(|panic| resume_unwind(panic));
 }

@@ -282,7 +282,7 @@ impl Swarm {
         with(&fetch, |fetch| fetch.finish(&mut |_| {})).await?;
         if is_cached {
             let store = self.0.images.store.clone();
-            crate::threads::unblock(move || store.came_from_registry(&target, &named)).await?;
+            crate::threads::unblock(move || store.note_registry(&target, &named)).await?;
         }
         log::info!("image {familiar} came from other nodes");
         Ok(())

@@ -85,10 +85,6 @@ impl Swarm {
     ) -> bool {
         /// One that has just got it has not noted yet where from.
         const WITNESSES: usize = 3;
-        let store = self.0.images.store.clone();
-        if crate::threads::unblock(move || store.was_brought(&image)).await {
-            return false;
-        }
         let name = name.to_string();
         let question = Question::Cached { image, name };
         let told = self
