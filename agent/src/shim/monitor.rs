@@ -36,7 +36,11 @@ const STALL: Duration = Duration::from_secs(10);
 const LOG_STALL: Duration = Duration::from_secs(3);
 
 /// Connections at once: an agent holds one to wait and a few for streams.
-const CLIENTS_MAX: usize = 64;
+const CLIENTS_MAX: usize = 192;
+
+/// So many of them may stay, as those of shells that nobody ended: the rest is for who
+/// stops the container.
+pub(super) const STAYING_MAX: usize = CLIENTS_MAX - 16;
 
 /// Exit codes of execs kept for who asks late.
 const FINISHED_MAX: usize = 64;
@@ -447,7 +451,12 @@ impl Monitor {
             }
         }
         self.clients.retain(|c| !c.is_dead());
-        self.finished.push_back((process.exec_id, code));
+        self.note_finished(process.exec_id, code);
+    }
+
+    /// Keeps an exec's exit code for who asks late.
+    pub(super) fn note_finished(&mut self, exec: String, code: i32) {
+        self.finished.push_back((exec, code));
         if self.finished.len() > FINISHED_MAX {
             self.finished.pop_front();
         }

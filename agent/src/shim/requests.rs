@@ -5,7 +5,7 @@ use super::cgroup;
 use super::client_side::Role;
 use super::kernel::{self, Fork};
 use super::maker::{self, Joining};
-use super::monitor::{BUFFER_BYTES, CONTAINER, Monitor, Process, Starting};
+use super::monitor::{BUFFER_BYTES, CONTAINER, Monitor, Process, STAYING_MAX, Starting};
 use super::session::Session;
 use super::verdict::{self, Pending};
 use super::wire::{Answer, ExecSpec, Failure, PROTOCOL, Request};
@@ -31,8 +31,15 @@ impl Monitor {
 
     /// `None` when the answer comes later.
     fn answer(&mut self, id: u64, request: Request) -> Option<Answer> {
+        let is_crowded = self.clients.len() > STAYING_MAX;
         let client = self.clients.iter_mut().find(|c| c.id == id)?;
         match request {
+            Request::Attach(_) | Request::Exec(_) if is_crowded => {
+                return Some(failed(format!(
+                    "container {} has {STAYING_MAX} execs and attached clients: end some (see \"top\"), or restart it",
+                    self.id
+                )));
+            }
             Request::State => return Some(Answer::State(self.started.clone())),
             Request::Wait => client.role = Role::Waiting,
             Request::Signal { signal, all } => return Some(self.signal(signal, all)),
@@ -173,11 +180,11 @@ impl Monitor {
                 }
             }
             Err(failure) => {
-                self.finished
-                    .push_back((starting.spec.id, failure.exit_code));
+                let code = failure.exit_code;
                 if let Some(client) = client {
                     client.answer(&Answer::Failed(failure));
                 }
+                self.note_finished(starting.spec.id, code);
             }
         }
     }

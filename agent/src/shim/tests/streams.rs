@@ -36,6 +36,22 @@ fn attach_carries_stdin_and_both_outputs() {
 }
 
 #[test]
+fn however_many_stay_attached_it_can_be_stopped() {
+    let Some(lab) = lab(&["sleep", "60"]) else {
+        return;
+    };
+    smol::future::block_on(async {
+        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+        let mut staying = Vec::new();
+        while let Ok(attached) = shim.attach(BOTH).await {
+            staying.push(attached);
+        }
+        shim.signal(libc::SIGKILL, false).await.unwrap();
+        assert_eq!(shim.wait().await.unwrap().code, 137);
+    });
+}
+
+#[test]
 fn who_waited_for_the_start_misses_nothing() {
     let Some(mut lab) = lab(&["echo", "first"]) else {
         return;
