@@ -383,6 +383,9 @@ fn the_hosts_devices_are_bound_in_whole_or_in_part() {
         sh(&board, &whole, "ls -A /dev | wc -l").ok(),
         own.to_string()
     );
+    let inner = ["-v", "/dev:/dev", "-v", "data:/dev/shm"];
+    sh(&board, &inner, "touch /dev/shm/mine").ok();
+    sh(&board, &["-v", "data:/v"], "test -e /v/mine").ok();
     let part = ["--privileged", "-v", "/dev/net:/dev/net"];
     sh(&board, &part, "test -c /dev/net/tun").ok();
     let twice = [
@@ -430,6 +433,17 @@ fn what_it_mounts_in_a_shared_bind_is_the_hosts_too() {
         );
         assert_eq!(other.ok(), seen, "{mode}");
     }
+    // Its own mounts are not the host's afterwards, and none hides another.
+    let table = || fs::read_to_string(format!("/proc/{}/mounts", board.agent_pid()));
+    let count = || table().expect("its mounts").matches(&folder).count();
+    let (before, [one, other]) = (
+        count(),
+        ["x", "y"].map(|at| format!("{folder}:/{at}:rshared")),
+    );
+    sh(&board, &["-v", &one, "-v", &other], "true").ok();
+    sh(&board, &["-v", &one, "-v", "data:/x/db"], "touch /x/db/a").ok();
+    sh(&board, &["-v", "data:/db"], "test -e /db/a").ok();
+    assert_eq!(count(), before);
 }
 
 #[test]

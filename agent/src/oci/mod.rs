@@ -34,7 +34,7 @@ pub(crate) use spec::runtime_spec;
 
 use serde::{Deserialize, Serialize};
 use skep_control::model::ContainerCreate;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A folder or file of the host seen in the container: binds, named and
 /// anonymous volumes (their folder), and the files that the agent generates
@@ -54,6 +54,18 @@ pub(crate) struct BindMount {
 
 /// Devices that every container has, below `/dev`.
 pub(crate) const DEFAULT_DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+
+impl Inputs {
+    /// Where the user's other mounts are that lie in a bind.
+    pub(crate) fn below<'a>(&'a self, bind: &'a BindMount) -> impl Iterator<Item = &'a Path> {
+        let host = &self.create.host;
+        let tmpfs = host.mounts.iter().filter(|of| of.kind == "tmpfs");
+        let tmpfs = tmpfs.map(|of| &of.target).chain(host.tmpfs.keys());
+        let binds = self.mounts.iter().map(|of| of.target.as_path());
+        let all = binds.chain(tmpfs.map(Path::new));
+        all.filter(|target| target.starts_with(&bind.target) && *target != bind.target)
+    }
+}
 
 impl BindMount {
     /// It lies where the runtime makes things of its own, and fails if there are any:

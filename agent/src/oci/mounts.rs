@@ -53,6 +53,17 @@ pub(super) fn mounts(inputs: &Inputs, facts: &Facts, init: Option<&Path>) -> Res
     Ok(all)
 }
 
+/// Warnings of binds that are asked to be shared, and cannot be.
+pub(super) fn unshared(inputs: &Inputs) -> impl Iterator<Item = String> {
+    let shared = inputs.mounts.iter().filter(|bind| bind.is_shared());
+    shared.filter_map(|bind| {
+        let (target, inner) = (bind.target.display(), inputs.below(bind).next()?.display());
+        Some(format!(
+            "What is mounted in {target} is not shared with the host, as {inner} is a mount in it."
+        ))
+    })
+}
+
 fn depth(target: &str) -> usize {
     Path::new(target).components().count()
 }

@@ -2,7 +2,7 @@
 
 use super::capabilities::Capabilities;
 use super::process::Common;
-use super::{Facts, Inputs, Namespace, Plan, mounts, process, resources, seccomp, user};
+use super::{BindMount, Facts, Inputs, Namespace, Plan, mounts, process, resources, seccomp, user};
 use crate::error::{Error, Result};
 use serde_json::{Map, Value, json};
 use skep_control::model::HostConfig;
@@ -53,6 +53,7 @@ pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
     };
     let (limits, left_out) = resources::resources(host, facts)?;
     warnings.extend(left_out);
+    warnings.extend(mounts::unshared(inputs));
     let init_file = init.then_some(facts.init.as_path());
     let mut spec = json!({
         "ociVersion": "1.2.0",
@@ -270,15 +271,13 @@ fn sysctls(inputs: &Inputs, host: &HostConfig) -> Map<String, Value> {
     all
 }
 
+/// Never `shared`: the shim's copy of the host's mount does that, and binds that were
+/// peers here would pass it on to each other, and so onto the host.
 fn propagation(inputs: &Inputs) -> &'static str {
-    let any = |words: [&str; 2]| {
-        let mut mounts = inputs.mounts.iter();
-        mounts.any(|m| words.contains(&m.propagation.as_str()))
-    };
-    match () {
-        () if any(["shared", "rshared"]) => "shared",
-        () if any(["slave", "rslave"]) => "slave",
-        () => "private",
+    let follows = |bind: &BindMount| bind.is_shared() || bind.propagation.ends_with("slave");
+    match inputs.mounts.iter().any(follows) {
+        true => "slave",
+        false => "private",
     }
 }
 

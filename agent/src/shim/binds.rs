@@ -12,7 +12,7 @@
 
 use super::kernel;
 use super::rootfs::open_below;
-use crate::oci::BindMount;
+use crate::oci::{BindMount, Inputs};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{
@@ -35,22 +35,31 @@ pub(super) struct Late {
     target: PathBuf,
     read_only: bool,
     is_shared: bool,
+    /// Mounts in it, which stay on top where the host has such a place.
+    inner: Vec<PathBuf>,
 }
 
-/// Copies those that come late; the caller has the host's mounts still.
-pub(super) fn take_late(binds: &[BindMount]) -> Result<Vec<Late>> {
-    let late = binds
+/// Copies those that come late, the outer ones first; the caller has the host's
+/// mounts still.
+pub(super) fn take_late(inputs: &Inputs) -> Result<Vec<Late>> {
+    // What lay in it would be hidden, or on the host for good.
+    let can_share = |bind: &BindMount| bind.is_shared() && inputs.below(bind).next().is_none();
+    let mut all = Vec::new();
+    for bind in inputs
+        .mounts
         .iter()
-        .filter(|bind| bind.covers_runtime() || bind.is_shared());
-    late.map(|bind| {
-        Ok(Late {
+        .filter(|it| it.covers_runtime() || can_share(it))
+    {
+        all.push(Late {
             tree: copy_of(bind)?,
             target: bind.target.clone(),
             read_only: bind.read_only,
             is_shared: !bind.covers_runtime(),
-        })
-    })
-    .collect()
+            inner: inputs.below(bind).map(Path::to_owned).collect(),
+        });
+    }
+    all.sort_by(|one, other| one.target.cmp(&other.target));
+    Ok(all)
 }
 
 /// Mounts them for the container whose first process waits for its start. The
@@ -68,7 +77,10 @@ impl Late {
         // Terminals stay the container's own: libcontainer makes none of the host's.
         let own = [("/dev/pts", "/dev/pts"), ("/dev/pts/ptmx", "/dev/ptmx")];
         let own = own.iter().filter(|_| self.target == Path::new("/dev"));
-        let own = own.map(|(from, to)| Ok((open_tree(CWD, *from, COPY)?, Path::new(to))));
+        let own = own.map(|(from, to)| (Path::new(from), Path::new(to)));
+        let own = own.chain(self.inner.iter().map(|it| (it.as_path(), it.as_path())));
+        let whole = COPY | OpenTreeFlags::AT_RECURSIVE;
+        let own = own.map(|(from, to)| Ok((open_tree(CWD, from, whole)?, to)));
         let own: Vec<(OwnedFd, &Path)> = own.collect::<Result<_>>()?;
         attach(&self.tree, &self.target)?;
         if !self.is_shared {

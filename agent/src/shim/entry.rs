@@ -155,7 +155,7 @@ fn place_init(binary: Option<&OwnedFd>, launch: &Launch, at: &Path) -> std::io::
 /// Makes the container. On failure nothing of it runs.
 fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     let bundle = Bundle::of(launch);
-    let late = binds::take_late(&launch.inputs.mounts).map_err(|e| failure("bind mounts", e))?;
+    let late = binds::take_late(&launch.inputs).map_err(|e| failure("bind mounts", e))?;
     let prepare = || -> std::io::Result<OwnedFd> {
         std::fs::create_dir_all(&bundle.0)?;
         let init = launch.inputs.create.host.init == Some(true);
