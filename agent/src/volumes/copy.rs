@@ -59,7 +59,10 @@ fn name_of(fd: &OwnedFd) -> PathBuf {
 pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
     let top = fs::File::open(volume).map_err(|e| disk::failure("read", volume, &e))?;
     copy_tree(image, &top.into()).map_err(|(path, e)| {
-        take_back(image, volume);
+        // Then another board fills it, as a folder of an NFS server: that is not ours.
+        if e.kind() != io::ErrorKind::AlreadyExists {
+            take_back(image, volume);
+        }
         disk::failure("copy", &path, &e)
     })
 }
