@@ -185,7 +185,7 @@ impl Gossip {
     pub(super) fn ask(&mut self, now: Millis, whom: &NodeId, mut nodes: Vec<NodeId>) {
         let asked = &mut self.spread.asked;
         asked.retain(|_, at| now.since(*at) < ASK_AGAIN);
-        nodes.retain(|node| asked.insert(node.clone(), now).is_none());
+        nodes.retain(|node| !asked.contains_key(node) && asked.insert(node.clone(), now).is_none());
         if let Some(contact) = self.contact(whom).cloned()
             && !nodes.is_empty()
         {

@@ -484,6 +484,7 @@ fn ports_again(service: &Service, state: &State) -> Vec<PortConfig> {
         };
         port.published_port = chosen
             .map(|of| of.published_port)
+            .filter(|number| *number != 0)
             .or_else(free)
             .unwrap_or(0);
         taken.insert(port.published_port);

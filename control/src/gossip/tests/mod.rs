@@ -391,6 +391,7 @@ fn the_younger_twin_stands_down() {
     // Until nothing is on its way there.
     net.run(100);
     net.boards.pop();
+    net.places.remove(&addr(77));
     net.wait(20_000, Net::is_whole)
         .expect("the elder has its name");
 }

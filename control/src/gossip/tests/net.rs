@@ -87,7 +87,7 @@ pub(super) struct Net {
     /// Of everything sent.
     pub hash: u64,
     flying: BTreeMap<(Millis, u64), Flying>,
-    places: BTreeMap<SocketAddr, usize>,
+    pub(super) places: BTreeMap<SocketAddr, usize>,
     wakes: BTreeSet<(Millis, usize)>,
     count: u64,
     /// When the last message of a pair arrives: messages keep their order.
