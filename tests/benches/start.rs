@@ -1,7 +1,7 @@
 //! From the wish for a container to its process: skep against bare runtimes.
 //!
-//! The budget of 1.5 times crun does not hold on a machine with cgroup v1: 2.4
-//! times were measured there, and 0.8 to 1.3 times runc. Of a start's 28 ms,
+//! With cgroup v1 it depends on the kernel whether the budget of 1.5 times crun holds:
+//! 1.1 times were measured on Linux 7.3, and 2.4 on 6.18. Of a start's 28 ms there,
 //! traced on a quiet machine, 10 were one move into a v1 hierarchy (the kernel
 //! lets a grace period pass; it now passes while files are prepared, and 0 to
 //! 5 are left), 4.4 the process's 25 mounts, 2.0 their lookup beneath the root,
