@@ -125,17 +125,32 @@ async function aService({ network, secret, config }) {
   const exec = await container.exec({ Cmd: ['cat', '/page'], AttachStdout: true, Tty: true });
   assert.equal(await text(await exec.start({ hijack: true, stdin: false, Tty: true })), 'content');
   assert.equal((await exec.inspect()).ExitCode, 0);
+  await itIsRolledBack(service);
   await assert.rejects(secret.remove(), { statusCode: 400 });
   await service.remove();
   await assert.rejects(service.inspect(), { statusCode: 404 });
 }
 
-// dockerode has no word for the key, but for the request itself.
-function unlockKey() {
-  const request = { path: '/swarm/unlockkey', method: 'GET', statusCodes: { 200: true } };
+// It had two replicas before, and was given no restart policy.
+async function itIsRolledBack(service) {
+  const { ID, Version, Spec } = await service.inspect();
+  assert.equal(Spec.TaskTemplate.RestartPolicy, undefined);
+  const filled = await get(`/services/${ID}?insertDefaults=true`);
+  assert.equal(filled.Spec.TaskTemplate.RestartPolicy.Condition, 'any');
+  await service.update({ _query: { version: Version.Index, rollback: 'previous' }, _body: Spec });
+  assert.equal((await service.inspect()).Spec.Mode.Replicated.Replicas, 2);
+}
+
+// For what dockerode has no word, but for the request itself.
+function get(path) {
+  const request = { path, method: 'GET', statusCodes: { 200: true } };
   return new Promise((resolve, reject) => {
-    docker.modem.dial(request, (error, answer) => (error ? reject(error) : resolve(answer.UnlockKey)));
+    docker.modem.dial(request, (error, answer) => (error ? reject(error) : resolve(answer)));
   });
+}
+
+async function unlockKey() {
+  return (await get('/swarm/unlockkey')).UnlockKey;
 }
 
 async function itIsLocked() {

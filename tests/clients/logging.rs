@@ -19,6 +19,8 @@ fn what_it_says_is_kept_as_asked() {
             &["--label", "who=me", "--log-opt", "labels=who"],
             line,
         );
+        // It follows to the container's end.
+        assert_eq!(told.say(&["logs", "-f", &name]).lines(), ["one", "three"]);
         told.say(&["wait", &name]).ok();
         let logs = told.say(&["logs", &name]);
         assert_eq!(

@@ -561,7 +561,12 @@ fn a_network_that_swallows_packets_delays_nothing() {
         street.run(words).ok();
     }
     board.docker(&["swarm", "init"]).ok();
-    let start = std::time::Instant::now();
+    // Whoever looks for a registry asks for its name first, or connects.
+    let count = "nft add table inet out && nft add counter inet out asked \
+        && nft add chain inet out own '{ type filter hook output priority 0; }' \
+        && nft add rule inet out own meta l4proto '{ tcp, udp }' th dport '{ 53, 80, 443 }' \
+        counter name asked";
+    board.run(&["sh", "-c", count]).ok();
     board
         .docker(&[
             "service",
@@ -580,6 +585,6 @@ fn a_network_that_swallows_packets_delays_nothing() {
         (list.ok() == "3/3").then_some(())
     });
     // Swarm waits 20 seconds for a registry, for each task.
-    let took = start.elapsed();
-    assert!(took.as_secs() < 20, "it took {took:?}");
+    let asked = board.run(&["nft", "list", "counter", "inet", "out", "asked"]);
+    assert!(asked.ok().contains("packets 0 "), "{asked}");
 }

@@ -98,7 +98,14 @@ fn docker(board: &Board, words: &str) {
 /// Has the swarm keep a secret or config.
 fn keep(board: &Board, kind: &str, words: &[&str], content: &str) {
     let words = [&[kind, "create"], words, &["-"]].concat();
-    let kept = board.client_with_input(Client::Docker, &words, content.as_bytes());
+    let client = if kind == "config" || words.contains(&"second") {
+        Client::Skep
+    } else {
+        Client::Docker
+    };
+    let kept = board.client_with_input(client, &words, content.as_bytes());
+    let shown = board.skep(&[kind, "inspect", "--pretty", kept.ok()]);
+    assert_eq!(shown.ok().contains(content), kind == "config", "{shown}");
     assert_eq!(kept.ok().trim().len(), 25, "an id");
 }
 

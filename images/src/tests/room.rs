@@ -169,3 +169,25 @@ fn the_rest_of_a_layer_needs_room_for_the_whole_folder() {
     let message = refused.unwrap_err().message;
     assert!(message.contains("no space left on device"), "{message}");
 }
+
+#[test]
+fn the_longest_unused_goes_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::open_with(folder.path(), small()).unwrap();
+    let images = ["a:1", "b:1", "c:1"].map(|name| {
+        let layer = Tar::new().file("name", name).done();
+        load(&store, &layout(name, &[layer]).tar()).unwrap();
+        let image = store.resolve(name, None).unwrap();
+        store.came_by_itself(&image.target.digest).unwrap();
+        (image.id, image.target.digest)
+    });
+    let order = [2, 0, 1].map(|number| images[number]);
+    order.iter().for_each(|(id, _)| store.note_use(id, ""));
+    // It is asked about each just before that goes.
+    let (asks, asked) = std::sync::mpsc::channel();
+    let is_missed = move |image| asks.send(image).is_err();
+    store.keep_below(0, Box::new(InUse::default), Box::new(is_missed));
+    store.tidy().unwrap();
+    let asked: Vec<Digest> = asked.try_iter().collect();
+    assert_eq!(asked, order.map(|(_, target)| target));
+}
