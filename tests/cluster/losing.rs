@@ -64,6 +64,7 @@ fn leaders_and_nodes_go_and_come_back() {
     assert_eq!(cluster.settled(0, "s", 5, &[]), [0, 1, 2, 3, 4]);
 
     leader_is_killed(&mut cluster);
+    leader_is_stopped(&mut cluster);
     worker_is_lost(&mut cluster);
     leading_node_is_lost(&mut cluster);
     links_are_cut(&cluster);
@@ -85,6 +86,28 @@ fn leader_is_killed(cluster: &mut Cluster) {
     cluster[leader].start_agent();
     cluster.sees(ask, leader, "reachable", |node| node.manager == "Reachable");
     assert_eq!(cluster.settled(ask, "s", 5, &[]).len(), 5);
+}
+
+/// SIGTERM: it goes only after another has its place.
+fn leader_is_stopped(cluster: &mut Cluster) {
+    // It waits a second for that, which a busy machine may let pass.
+    let has_handed_over = (0..3).any(|_| {
+        let leader = cluster.leader();
+        let before = cluster[leader].log().len();
+        cluster[leader].stop_agent();
+        let last_words = cluster[leader].log().split_off(before);
+        let heir = cluster.leader_but(&[leader]);
+        until("its heir says so", || {
+            let log = cluster[heir].log();
+            log.contains("this node leads the swarm").then_some(())
+        });
+        cluster[leader].start_agent();
+        cluster.sees(heir, leader, "reachable", |node| {
+            node.manager == "Reachable"
+        });
+        last_words.contains("the lead is handed over")
+    });
+    assert!(has_handed_over, "three leaders left without an heir");
 }
 
 /// The whole node: tasks elsewhere, and no second life when it is back.

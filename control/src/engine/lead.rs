@@ -199,6 +199,7 @@ impl Engine {
         let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
             return;
         };
+        log::info!("this node leads the swarm, in term {term}");
         let mut lead = Lead {
             term,
             plan_after: at.now.plus(FAIR_MS),
@@ -227,7 +228,9 @@ impl Engine {
     /// Another node leads, or none.
     pub(super) fn end_lead(&mut self, effects: &mut Effects) {
         if let Some(manager) = &mut self.manager {
-            manager.lead = None;
+            if let Some(lead) = manager.lead.take() {
+                log::info!("this node leads no more, after term {}", lead.term);
+            }
             self.reach.forget_silent();
             manager.forget_plans();
             for (ticket, refusal) in manager.give_up() {

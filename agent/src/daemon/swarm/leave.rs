@@ -68,19 +68,24 @@ impl Swarm {
             self.tell(Input::BackSoon).await;
             smol::Timer::after(LAST_WORDS).await;
         }
+        let leads = || {
+            self.0
+                .spine
+                .view(|view| view.is_leader() && view.managers().len() > 1)
+        };
+        let led = leads().await;
         self.tell(Input::Stopping).await;
         let handed_over = async {
-            let leads = || {
-                self.0
-                    .spine
-                    .view(|view| view.is_leader() && view.managers().len() > 1)
-            };
             while leads().await {
                 smol::Timer::after(LOOK_EVERY).await;
+            }
+            if led {
+                log::info!("the lead is handed over to another manager");
             }
         };
         smol::future::or(handed_over, async {
             smol::Timer::after(HANDOVER).await;
+            log::warn!("no manager took over the lead: the others have to elect one");
         })
         .await;
     }
