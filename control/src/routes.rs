@@ -160,6 +160,7 @@ impl Endpoints {
         if *old == new[..] {
             return false;
         }
+        new.shrink_to_fit();
         match new.is_empty() {
             true => drop(self.0.remove(node)),
             false => drop(self.0.insert(node.clone(), Arc::new(new))),
@@ -472,9 +473,13 @@ fn rank(backend: &Backend) -> (u64, &TaskId) {
     (backend.slot, &backend.task)
 }
 
-fn backend(service: &str, one: Running) -> Backend {
+fn backend(service: &str, mut one: Running) -> Backend {
+    let mut name = task_name(service, one.slot, Some(&one.node), &one.task);
+    // There is one for each task near, on every node: room to grow is a fifth of it.
+    name.shrink_to_fit();
+    one.addresses.shrink_to_fit();
     Backend {
-        name: task_name(service, one.slot, Some(&one.node), &one.task),
+        name,
         task: one.task,
         slot: one.slot,
         node: one.node,

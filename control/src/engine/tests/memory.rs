@@ -41,11 +41,15 @@ const TASKS: usize = 20;
 /// What a worker holds that has no task, or one on the network of all others'.
 fn held(others: usize, has_part: bool) -> isize {
     let mut net = Net::of(1, others);
-    let network = NetworkSpec {
+    let mut network = NetworkSpec {
         name: "net".into(),
         driver: "overlay".into(),
         ..NetworkSpec::default()
     };
+    network.ipam.config = vec![IpamConfig {
+        subnet: "10.9.0.0/16".into(),
+        ..IpamConfig::default()
+    }];
     net.ask(Request::NetworkCreate(Box::new(network))).unwrap();
     let mut serve = |name: &str, replicas: usize, rule: &str| {
         net.create_with(name, replicas as u64, |spec| {
@@ -78,19 +82,23 @@ fn held(others: usize, has_part: bool) -> isize {
     before - HELD.get()
 }
 
-/// What another node and its tasks add.
-fn each(has_part: bool) -> isize {
-    (held(8, has_part) - held(4, has_part)) / 4
+/// What another node and its tasks add to so many.
+fn each(others: usize, has_part: bool) -> isize {
+    (held(2 * others, has_part) - held(others, has_part)) / others as isize
 }
 
-/// As signed, a task has some 170 bytes, and some 900 when it is read and has
+/// As signed, a task has some 170 bytes, and some 700 when it is read and has
 /// a way that leads to it.
 #[test]
 fn a_node_holds_little_of_what_is_none_of_its_business() {
-    let (apart, together) = (each(false), each(true));
+    let (apart, together) = (each(4, false), each(4, true));
     assert!(apart <= 280 * TASKS as isize, "{apart} bytes a node");
-    assert!(
-        together <= 1_000 * TASKS as isize,
-        "{together} bytes a node"
-    );
+    assert!(together <= 800 * TASKS as isize, "{together} bytes a node");
+}
+
+/// Nothing is kept for each pair of nodes, or for each node and task.
+#[test]
+fn a_node_costs_another_no_more_in_a_larger_cluster() {
+    let (few, many) = (each(4, false), each(16, false));
+    assert!(many <= few + few / 4, "{few} bytes a node, then {many}");
 }
