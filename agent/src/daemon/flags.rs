@@ -85,8 +85,8 @@ pub(crate) struct Flags {
     /// than this is in use
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) image_gc_high_threshold: u8,
-    /// Keep every file once that several images have, not only programs and libraries;
-    /// containers see such files as hard links
+    /// Keep every file once that several images have, not only what packages install;
+    /// containers see such files as hard links. Not needed on Btrfs and XFS
     #[arg(long)]
     pub(crate) image_share_all: bool,
     /// error, warn, info, debug or trace

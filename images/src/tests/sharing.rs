@@ -7,6 +7,7 @@ use std::{
     io::Read,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
+    process::Command,
 };
 use tar::{EntryType, Header};
 
@@ -55,6 +56,83 @@ fn programs_are_shared_and_other_files_where_that_is_asked_for() {
     store.prune(true, &[], &|image| image.id == kept).unwrap();
     assert!(!first.exists() && !second.exists());
     assert!(fs::read(third.join("bin/a")).unwrap() == program());
+}
+
+#[test]
+fn what_packages_install_is_shared_and_what_applications_may_change_is_not() {
+    let (_folder, store) = store();
+    let places = [
+        ("usr/share/zoneinfo/UTC", 2),
+        ("usr/local/lib/python3/os.py", 2),
+        ("usr/share/nginx/html/app.js", 1),
+        ("usr/src/app/main.js", 1),
+        ("usr/library", 1),
+        ("etc/cron.d/job", 1),
+    ];
+    let files = || {
+        let all = places.iter();
+        all.fold(Tar::new(), |tar, (name, _)| tar.file(name, noise(2, 5_000)))
+    };
+    version(&store, "1", files());
+    let second = version(&store, "2", files());
+    assert_eq!(places.map(|(name, _)| (name, links(&second, name))), places);
+}
+
+/// Runs a test on a file system of its own, which only its thread sees.
+fn on_file_system(kind: &str, test: impl FnOnce(&Path) + Send) {
+    let folder = tempfile::tempdir().unwrap();
+    let script = "mount --make-rprivate / && truncate -s 400M card && mkfs.$0 -q card \
+                  && mkdir root && mount -o loop card root";
+    let inside = || {
+        // SAFETY: descriptors stay shared; only the mounts become the thread's own.
+        unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
+        let mut make = Command::new("sh");
+        let made = make
+            .args(["-c", script, kind])
+            .current_dir(&folder)
+            .output();
+        assert!(made.as_ref().unwrap().status.success(), "{made:?}");
+        test(&folder.path().join("root"));
+    };
+    std::thread::scope(|scope| scope.spawn(inside).join().unwrap());
+}
+
+#[test]
+fn where_blocks_can_be_shared_only_those_that_changed_are_written() {
+    const BYTES: usize = 8_000_123;
+    for kind in ["btrfs", "xfs"] {
+        on_file_system(kind, |root| {
+            let store = Store::open(root).unwrap();
+            let used = || {
+                rustix::fs::syncfs(fs::File::open(root).unwrap()).unwrap();
+                let about = rustix::fs::statvfs(root).unwrap();
+                (about.f_blocks - about.f_bfree) * about.f_frsize
+            };
+            let files = |data: &[u8]| Tar::new().file("data", data).file("a", program());
+            let mut data = noise(2, BYTES);
+            let first = version(&store, "1", files(&data));
+            let before = used();
+            for at in [0, 3_000_000, BYTES - 1] {
+                data[at] ^= 1;
+            }
+            data.extend(b"one line more");
+            let second = version(&store, "2", files(&data));
+            assert_eq!(links(&second, "a"), 1);
+            // XFS frees what was removed a moment later.
+            let is_little = (0..100).any(|_| {
+                std::thread::sleep(std::time::Duration::from_millis(100));
+                used() < before + BYTES as u64 / 8
+            });
+            assert!(is_little, "{kind}: {before} bytes, then {}", used());
+            assert!(fs::read(first.join("data")).unwrap() == noise(2, BYTES));
+            // Also where it is shorter, and the older one goes.
+            data.truncate(5_000_001);
+            let third = version(&store, "3", files(&data));
+            let kept = store.resolve("x:3", None).unwrap().id;
+            store.prune(true, &[], &|image| image.id == kept).unwrap();
+            assert!(fs::read(third.join("data")).unwrap() == data);
+        });
+    }
 }
 
 #[test]

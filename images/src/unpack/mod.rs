@@ -3,6 +3,7 @@
 //! the caller's to throw away when the verdict is an error. On the way the tar's
 //! husk is written, if one is wanted.
 
+mod blocks;
 pub(crate) mod husk;
 pub(crate) mod root;
 pub(crate) mod share;

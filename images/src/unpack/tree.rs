@@ -331,6 +331,8 @@ impl Tree {
         let mut file = std::fs::File::from(replacing(parent, name, create)?);
         if let Some(twin) = twin {
             self.size += twin.give_back(&mut file)?;
+        } else if let Some(older) = self.donors.older(place, name, member) {
+            self.size += older.fill(&file, body)?;
         }
         loop {
             let n = body.read(&mut self.buffer)?;
