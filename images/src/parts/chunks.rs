@@ -6,6 +6,7 @@ use crate::{
     error::{Error, Result},
 };
 use fastcdc::v2020::StreamCDC;
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
 
@@ -135,6 +136,18 @@ impl Chunks {
 
     pub(super) fn all(&self) -> &[Chunk] {
         &self.0
+    }
+
+    /// Chunks that are in it more than once: by the number of the first, the others'.
+    pub(super) fn repeated(&self) -> BTreeMap<usize, Vec<usize>> {
+        let what = |number: &usize| self.0.get(*number).map(|of| (of.name, of.length));
+        let mut numbers: Vec<usize> = (0..self.0.len()).collect();
+        numbers.sort_unstable_by_key(|number| (what(number), *number));
+        let same = numbers.chunk_by(|one, other| what(one) == what(other));
+        same.filter_map(<[usize]>::split_first)
+            .filter(|(_, others)| !others.is_empty())
+            .map(|(first, others)| (*first, others.to_vec()))
+            .collect()
     }
 
     /// The numbers of the chunks that begin in a part.

@@ -1,5 +1,6 @@
 //! A layer that is coming: a file as long as the layer, in which chunks appear
-//! as they come, and beside it the list that they are checked by.
+//! as they come, and beside it the list that they are checked by. A chunk that is in
+//! the layer several times is asked for once, and put in all its places.
 //!
 //! ```text
 //! blobs/partial/HEX         what is here of the blob, each chunk at its place
@@ -16,7 +17,7 @@ use crate::{
     store::{Blob, Blobs, lock},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, OpenOptions},
     io::{self, Read},
     os::unix::fs::{FileExt, MetadataExt},
@@ -53,6 +54,10 @@ pub struct Partial {
     path: PathBuf,
     file: File,
     chunks: Chunks,
+    /// By the first of some chunks that are the same, the others.
+    repeated: BTreeMap<usize, Vec<usize>>,
+    /// All these others.
+    repeats: BTreeSet<usize>,
     /// Which chunks are here.
     has: Mutex<Vec<bool>>,
 }
@@ -78,14 +83,36 @@ impl Partial {
                 *has = name(&buffer) == chunk.name;
             }
         }
-        Ok(Self {
+        let repeated = chunks.repeated();
+        let partial = Self {
             digest,
             size,
             path,
             file,
             chunks,
+            repeats: repeated.values().flatten().copied().collect(),
+            repeated,
             has: Mutex::new(has),
-        })
+        };
+        partial.repeat_kept()?;
+        Ok(partial)
+    }
+
+    /// A power cut may have left a chunk in any of its places only.
+    fn repeat_kept(&self) -> Result<()> {
+        for (first, others) in &self.repeated {
+            let kept = {
+                let has = lock(&self.has);
+                let mut all = others.iter().chain([first]);
+                all.find(|number| has.get(**number) == Some(&true))
+            };
+            if let Some(chunk) = kept.and_then(|number| self.chunks.all().get(*number)) {
+                let mut bytes = vec![0; chunk.length as usize];
+                self.file.read_exact_at(&mut bytes, chunk.at)?;
+                self.put(*first, &bytes)?;
+            }
+        }
+        Ok(())
     }
 
     /// Bytes that are here.
@@ -97,11 +124,13 @@ impl Partial {
         kept.map(|(chunk, _)| u64::from(chunk.length)).sum()
     }
 
-    /// Parts of which something lacks.
+    /// Parts of which something is to be asked for.
     #[must_use]
     pub fn lacking(&self) -> Vec<u32> {
         let parts = 0..parts_of(self.size);
-        parts.filter(|part| !self.has_part(*part)).collect()
+        parts
+            .filter(|part| !self.absent(*part).is_empty())
+            .collect()
     }
 
     /// Whether all of a part is here.
@@ -137,7 +166,7 @@ impl Partial {
             if name(own) != chunk.name {
                 return Ok(false);
             }
-            self.put(number, &chunk, own)?;
+            self.put(number, own)?;
             bytes = rest;
         }
         Ok(bytes.is_empty())
@@ -153,8 +182,8 @@ impl Partial {
         let mut absent: Vec<(Name, usize)> = {
             let has = lock(&self.has);
             let chunks = self.chunks.all().iter().zip(&*has).enumerate();
-            let absent = chunks.filter(|(_, (_, has))| !**has);
-            absent
+            chunks
+                .filter(|(number, (_, has))| !**has && !self.repeats.contains(number))
                 .map(|(number, (chunk, _))| (chunk.name, number))
                 .collect()
         };
@@ -166,8 +195,8 @@ impl Partial {
             let same = absent.get(first..).unwrap_or_default().iter();
             for (_, number) in same.take_while(|(other, _)| *other == name) {
                 let chunk = self.chunks.all().get(*number);
-                if let Some(chunk) = chunk.filter(|of| of.length as usize == piece.length) {
-                    self.put(*number, chunk, &piece.data)?;
+                if chunk.is_some_and(|of| of.length as usize == piece.length) {
+                    self.put(*number, &piece.data)?;
                 }
             }
         }
@@ -179,15 +208,25 @@ impl Partial {
         let numbers = self.chunks.of_part(part);
         let absent = numbers.filter(|number| has.get(*number) == Some(&false));
         absent
+            .filter(|number| !self.repeats.contains(number))
             .filter_map(|number| Some((number, *self.chunks.all().get(number)?)))
             .collect()
     }
 
-    fn put(&self, number: usize, chunk: &Chunk, bytes: &[u8]) -> Result<()> {
+    /// Writes a chunk wherever it lacks; `first` is its first number.
+    fn put(&self, first: usize, bytes: &[u8]) -> Result<()> {
         let within = |e: io::Error| Error::from(e).within(self.path.display());
-        self.file.write_all_at(bytes, chunk.at).map_err(within)?;
-        if let Some(has) = lock(&self.has).get_mut(number) {
-            *has = true;
+        // The first one last: it is asked for as long as any place lacks.
+        let others = self.repeated.get(&first).into_iter().flatten().copied();
+        for number in others.chain([first]) {
+            let lacks = lock(&self.has).get(number) == Some(&false);
+            let Some(chunk) = self.chunks.all().get(number).filter(|_| lacks) else {
+                continue;
+            };
+            self.file.write_all_at(bytes, chunk.at).map_err(within)?;
+            if let Some(has) = lock(&self.has).get_mut(number) {
+                *has = true;
+            }
         }
         Ok(())
     }

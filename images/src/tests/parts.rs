@@ -127,6 +127,30 @@ fn an_image_comes_in_parts_and_what_was_kept_is_not_taken_again() {
 }
 
 #[test]
+fn what_is_in_a_layer_twice_comes_once() {
+    const FILE: usize = 1_500_000;
+    let files = Tar::new().file("one", noise(1, FILE));
+    let files = files.file("zeros", vec![0; 3 * FILE]);
+    let (there, target) = holder("web:1", files.file("copy", noise(1, FILE)).done());
+    let here = node();
+    let mut fetch = begin(&here.1, &there.1, "web:1", target);
+    let (layer, size) = fetch.layers().unwrap()[0];
+    let list = there.1.chunks(&layer).unwrap();
+    let partial = fetch.open(layer, size, &list).unwrap();
+    let mut sent = take(&there.1, &layer, &partial, 0);
+    // A power cut leaves what came in its second place only.
+    let path = here.0.path().join("blobs/partial").join(layer.hex());
+    let file = File::options().write(true).open(path).unwrap();
+    file.write_all_at(&[7; 500_000], 100_000).unwrap();
+    let partial = fetch.open(layer, size, &list).unwrap();
+    for part in partial.lacking() {
+        sent += take(&there.1, &layer, &partial, part);
+    }
+    assert!(fetch.close(&partial).unwrap());
+    assert!(sent < FILE + 5 * CHUNK_BYTES_MAX, "{sent} bytes of {size}");
+}
+
+#[test]
 fn what_a_power_cut_took_comes_again_and_nothing_else() {
     let (there, target) = holder("web:1", layer(1));
     let mut here = node();
