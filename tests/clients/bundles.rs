@@ -16,13 +16,13 @@ services:
     environment: {PRICE: "5$$"}
     env_file: [variables]
     secrets: [password]
-    configs: [{source: page, target: /etc/page, mode: 0444}]
+    configs: [{source: page, target: /etc/page, mode: 0444}, keystore]
   idle:
     image: busybox
     command: [sleep, "1d"]
     stop_signal: KILL
 secrets: {password: {file: password}}
-configs: {page: {file: page}}
+configs: {page: {file: page}, keystore: {file: keystore}}
 "#;
 /// What is refused needs no more.
 const PLAIN: &str = "services: {idle: {image: busybox}}";
@@ -92,6 +92,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
     ] {
         fs::write(path(name), text).expect("a file can be written");
     }
+    fs::write(path("keystore"), b"\xfe\xed\0$").expect("a file can be written");
     // One image in Docker's form, one in a layout as other tools make it.
     let web = format!("docker-archive:{}", sample("web1").display());
     let busybox = format!("docker-archive:{}", sample("busybox").display());
@@ -152,6 +153,8 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
         )
     });
     assert_eq!(told, "costs $5 s3 7 5$");
+    let told = in_web(&board, "od -An -tx1 /keystore");
+    assert_eq!(told.as_deref(), Some("fe ed 00 24"));
 
     // What the node has is not sent again, and makes the same bundle.
     let again = deploy("shop.skep");

@@ -20,6 +20,8 @@ use std::path::Path;
 
 /// Bytes of a key's file read at most; one has a tenth of that.
 const KEY_BYTES_MAX: u64 = 4 << 10;
+/// Of a config in a bundle's stack whose content is no text, and stands there in base64.
+const BASE64_LABEL: &str = "skep.bundle.base64";
 const KEYS: &str = ". key list Only if signed by this minisign public key, or the one in this file";
 
 pub(super) const COMMANDS: &[Command] = &[

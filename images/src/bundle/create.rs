@@ -2,14 +2,15 @@
 //! in one pass. The same input gives the same bytes, but for a signature's time.
 
 use super::{
-    BASE_ANNOTATION, BASE_LAYERS_ANNOTATION, BLOB_FOLDER, Bundle, DIFFERENCE_FOLDER, INDEX_FILE,
-    Index, LAYOUT_FILE, SECRETS_TYPE, SIGNATURE_FILE, STACK_TYPE, SecretKey, Source,
-    UNCOMPRESSED_ANNOTATION,
+    BASE_ANNOTATION, BASE_LAYERS_ANNOTATION, BASE_PACKED_ANNOTATION, BLOB_FOLDER, Bundle,
+    DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE, SIGNATURE_FILE, STACK_TYPE,
+    SecretKey, Source, UNCOMPRESSED_ANNOTATION,
     difference::Pieces,
     source::document,
     variant::{Layer, Variant},
 };
 use crate::{
+    compression::plain,
     config::ImageConfig,
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -22,7 +23,9 @@ use crate::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{Read, Write},
+    fs::{self, File},
+    io::{Read, Seek, Write},
+    path::Path,
 };
 
 /// What a bundle is to be made of.
@@ -39,8 +42,11 @@ pub struct Recipe<'a> {
     pub sources: &'a [Box<dyn Source + 'a>],
     /// A bundle that whoever gets this one has got.
     pub base: Option<&'a Bundle>,
-    /// Images get plain layers, so that later bundles and other nodes need only
-    /// what changed in them. A base that was made so implies it.
+    /// A name for a file that is there for a moment: a difference is written before
+    /// its size is known.
+    pub spool: &'a Path,
+    /// Images get plain layers, which take less on nodes' cards. A base that was made
+    /// so implies it.
     pub is_uncompressed: bool,
     pub key: Option<&'a SecretKey>,
     /// Signed with it: one line.
@@ -252,9 +258,16 @@ impl<'a> Plan<'a> {
         let mut annotations = BTreeMap::new();
         if let Some(base) = self.recipe.base {
             annotations.insert(BASE_ANNOTATION.to_owned(), base.digest()?.to_string());
-            let sizes = serde_json::to_string(&base.sizes());
-            let sizes = sizes.map_err(|e| Error::internal(e.to_string()))?;
-            annotations.insert(BASE_LAYERS_ANNOTATION.to_owned(), sizes);
+            let mut packed = base.contents();
+            packed.retain(|layer, content| layer != content);
+            let packed: BTreeMap<_, _> = packed.values().zip(packed.keys()).collect();
+            for (name, text) in [
+                (BASE_LAYERS_ANNOTATION, serde_json::to_string(&base.sizes())),
+                (BASE_PACKED_ANNOTATION, serde_json::to_string(&packed)),
+            ] {
+                let text = text.map_err(|e| Error::internal(e.to_string()))?;
+                annotations.insert(name.to_owned(), text);
+            }
         }
         if self.is_uncompressed {
             annotations.insert(UNCOMPRESSED_ANNOTATION.to_owned(), "true".to_owned());
@@ -276,12 +289,15 @@ impl<'a> Plan<'a> {
         for (digest, text) in &self.documents {
             append(&mut tar, &format!("{BLOB_FOLDER}{}", digest.hex()), text)?;
         }
-        let pieces = pieces(self.recipe, &self.known)?;
+        let pieces = match self.recipe.base {
+            Some(base) if !self.layers.is_empty() => pieces(base, self.recipe, &self.known)?,
+            _ => Pieces::default(),
+        };
         let total = self.layers.iter().map(|layer| layer.link.size).sum();
         let mut written = 0;
         for layer in &self.layers {
             let within = |e: Error| e.within(format_args!("layer {}", layer.link.digest));
-            copy(&mut tar, layer, self.recipe.sources, &pieces).map_err(within)?;
+            copy(&mut tar, layer, self.recipe, &pieces).map_err(within)?;
             written += layer.link.size;
             progress(written, total);
         }
@@ -293,22 +309,25 @@ impl<'a> Plan<'a> {
 /// What whoever gets the bundle has of layers that are not in it any more. A base that
 /// has a base itself lacks some, or tells only what was new in them: these are read
 /// where the images are, if that still has them.
-fn pieces(recipe: &Recipe<'_>, known: &BTreeSet<Digest>) -> Result<Pieces> {
+fn pieces(base: &Bundle, recipe: &Recipe<'_>, known: &BTreeSet<Digest>) -> Result<Pieces> {
     let mut pieces = Pieces::default();
-    let Some(base) = recipe.base else {
-        return Ok(pieces);
-    };
-    let mut elsewhere = base.brings();
+    let mut elsewhere = base.contents();
     for (digest, layer) in base.whole_layers() {
-        elsewhere.remove(&digest);
-        pieces.add(digest, layer)?;
+        if let Some(content) = elsewhere.remove(&digest) {
+            pieces.add(content, plain(layer)?)?;
+        }
     }
-    for digest in elsewhere.difference(known) {
-        for source in recipe.sources {
-            if let Some(layer) = source.open(digest)? {
-                pieces.add(*digest, layer)?;
-                break;
-            }
+    elsewhere.retain(|digest, _| !known.contains(digest));
+    for (digest, content) in elsewhere {
+        // A node has only the content of what came as a difference.
+        let mut blobs = vec![content, digest];
+        blobs.dedup();
+        let tries = blobs.iter().flat_map(|blob| {
+            let sources = recipe.sources.iter();
+            sources.filter_map(|source| source.open(blob).transpose())
+        });
+        if let Some(layer) = { tries }.next() {
+            pieces.add(content, plain(layer?)?)?;
         }
     }
     Ok(pieces)
@@ -347,19 +366,22 @@ fn offer(source: &dyn Source, number: usize, target: Descriptor) -> Result<Offer
                 let config = config
                     .ok_or_else(|| Error::invalid(format!("config {digest} is not there")))?;
                 let config = checked(document(config, "config")?, &digest)?;
-                let platform = ImageConfig::parse(&config)?.platform();
+                let parsed = ImageConfig::parse(&config)?;
+                let platform = parsed.platform();
                 let media_type = match manifest.media_type.as_str() {
                     "" => OCI_MANIFEST,
                     said => said,
                 };
                 let mut link = Descriptor::new(media_type, link.digest, text.len() as u64);
                 link.platform = Some(platform.clone());
+                let mut contents = parsed.rootfs.diff_ids.into_iter();
                 let layers = manifest.layers.into_iter();
+                let layers = layers.map(|link| Layer::new(link, contents.next(), number));
                 offer.variants.push(Variant {
                     platform,
                     manifest: link,
                     documents: [text, config],
-                    layers: layers.map(|link| Layer::new(link, number)).collect(),
+                    layers: layers.collect(),
                 });
             }
         }
@@ -439,18 +461,13 @@ fn checked(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
 fn copy(
     tar: &mut tar::Builder<&mut dyn Write>,
     layer: &Layer,
-    sources: &[Box<dyn Source + '_>],
+    recipe: &Recipe<'_>,
     pieces: &Pieces,
 ) -> Result<()> {
-    let link = &layer.link;
-    if !pieces.is_empty() {
-        let difference = pieces.compare(&link.digest, layer.open(sources)?)?;
-        let size = difference.size();
-        if size < link.size / 4 * 3 {
-            let path = format!("{DIFFERENCE_FOLDER}{}", link.digest.hex());
-            let new = difference.write(layer.open(sources)?);
-            return Ok(tar.append_data(&mut header(size), path, new)?);
-        }
+    let (link, sources) = (&layer.link, recipe.sources);
+    if let Some((new, size)) = difference(layer, recipe, pieces)? {
+        let path = format!("{DIFFERENCE_FOLDER}{}", link.digest.hex());
+        return Ok(tar.append_data(&mut header(size), path, new)?);
     }
     let mut bytes = HashingReader::new(layer.open(sources)?.take(link.size));
     let path = format!("{BLOB_FOLDER}{}", link.digest.hex());
@@ -462,6 +479,24 @@ fn copy(
             link.size
         ))),
     }
+}
+
+/// What is new in a layer and its bytes, if these are much fewer than the layer's.
+fn difference(layer: &Layer, recipe: &Recipe<'_>, pieces: &Pieces) -> Result<Option<(File, u64)>> {
+    let Some(content) = layer.content.filter(|_| !pieces.is_empty()) else {
+        return Ok(None);
+    };
+    let difference = pieces.compare(&content, plain(layer.open(recipe.sources)?)?)?;
+    if !difference.is_worth_it() {
+        return Ok(None);
+    }
+    let spool = File::create_new(recipe.spool);
+    let spool = spool.and_then(|file| fs::remove_file(recipe.spool).map(|()| file));
+    let mut spool = spool.map_err(|e| Error::from(e).within(recipe.spool.display()))?;
+    difference.write(plain(layer.open(recipe.sources)?)?, &spool)?;
+    let size = spool.stream_position()?;
+    spool.rewind()?;
+    Ok((size < layer.link.size / 4 * 3).then_some((spool, size)))
 }
 
 fn append(tar: &mut tar::Builder<&mut dyn Write>, path: &str, content: &[u8]) -> Result<()> {

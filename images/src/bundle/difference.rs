@@ -1,8 +1,11 @@
 //! A layer as what is new in it, beside pieces of layers that whoever gets it
 //! has. Pieces end where their content says so, and are thus found again behind
-//! something that was put in or taken out.
+//! something that was put in or taken out. All of it is about layers' contents, the
+//! plain tars: a compressed one differs from its first change to its end.
 //!
 //! ```text
+//! in gzip:
+//! u64 bytes that come out
 //! u16 how many layers, 32 bytes the digest of each; then steps until the end:
 //! 0  u32 length, bytes                   what is new
 //! 1  u16 layer, u64 offset, u32 length   what is known
@@ -12,14 +15,17 @@
 //! layer has a digest.
 
 use crate::{
+    compression::Decoder,
     digest::{Digest, HashingReader},
     error::{Error, Result},
+    limits::Limits,
     parts::cut,
     store::Blob,
 };
+use flate2::{Compression, write::GzEncoder};
 use std::{
     collections::HashMap,
-    io::{self, Read},
+    io::{self, Read, Write},
 };
 
 /// Layers that one difference refers to: each is up to three open files.
@@ -43,7 +49,10 @@ enum Step {
 
 /// How a layer is made of others.
 pub(super) struct Difference {
-    head: Vec<u8>,
+    /// Bytes of the layer.
+    size: u64,
+    /// Those that the steps refer to.
+    layers: Vec<Digest>,
     steps: Vec<Step>,
 }
 
@@ -91,13 +100,13 @@ impl Pieces {
                 _ => steps.push(next),
             }
         }
-        let (found, _) = bytes.finish();
+        let (found, size) = bytes.finish();
         if found != *digest {
             return Err(Error::invalid(format!(
                 "its content has the digest {found}"
             )));
         }
-        Ok(Difference::new(&self.layers, steps))
+        Ok(Difference::new(size, &self.layers, steps))
     }
 }
 
@@ -140,7 +149,7 @@ impl Step {
 
 impl Difference {
     /// Names only the layers that are used, and numbers them anew.
-    fn new(layers: &[Digest], mut steps: Vec<Step>) -> Self {
+    fn new(size: u64, layers: &[Digest], mut steps: Vec<Step>) -> Self {
         let mut used: Vec<u16> = Vec::new();
         for step in &mut steps {
             if let Step::Known { layer, .. } = step {
@@ -152,82 +161,53 @@ impl Difference {
                 *layer = u16::try_from(number).unwrap_or(u16::MAX);
             }
         }
-        let count = u16::try_from(used.len()).unwrap_or(u16::MAX);
-        let mut head = count.to_be_bytes().to_vec();
-        for layer in used
+        let used = used
             .iter()
-            .filter_map(|used| layers.get(usize::from(*used)))
-        {
-            head.extend(layer.bytes());
+            .filter_map(|used| layers.get(usize::from(*used)));
+        Self {
+            size,
+            layers: used.copied().collect(),
+            steps,
         }
-        Self { head, steps }
     }
 
-    /// Bytes it takes.
-    pub(super) fn size(&self) -> u64 {
-        let steps = self.steps.iter().map(|step| {
-            let content = match step {
-                Step::New { length } => u64::from(*length),
-                Step::Known { .. } => 0,
-            };
-            step.head().len() as u64 + content
+    /// Whether a quarter of the layer is known, at least. Else it goes whole: so it is
+    /// taken up again where it was cut off, and needs no other.
+    pub(super) fn is_worth_it(&self) -> bool {
+        let known = self.steps.iter().map(|step| match step {
+            Step::New { .. } => 0,
+            Step::Known { length, .. } => u64::from(*length),
         });
-        self.head.len() as u64 + steps.sum::<u64>()
+        known.sum::<u64>() >= self.size.div_ceil(4)
     }
 
-    /// Its bytes, given the layer once more.
-    pub(super) fn write<'a>(&'a self, layer: Box<dyn Read + 'a>) -> impl Read + 'a {
-        Written {
-            layer,
-            steps: self.steps.iter(),
-            head: io::Cursor::new(self.head.clone()),
-            new: 0,
+    /// Writes it, given the layer once more.
+    pub(super) fn write(&self, mut layer: impl Read, to: impl Write) -> io::Result<()> {
+        let mut to = GzEncoder::new(to, Compression::default());
+        let count = u16::try_from(self.layers.len()).unwrap_or(u16::MAX);
+        to.write_all(&self.size.to_be_bytes())?;
+        to.write_all(&count.to_be_bytes())?;
+        for layer in &self.layers {
+            to.write_all(layer.bytes())?;
         }
-    }
-}
-
-struct Written<'a> {
-    layer: Box<dyn Read + 'a>,
-    steps: std::slice::Iter<'a, Step>,
-    /// Of the step at hand.
-    head: io::Cursor<Vec<u8>>,
-    /// Bytes of the layer that follow it.
-    new: u64,
-}
-
-impl Read for Written<'_> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let count = self.head.read(buf)?;
-            if count > 0 || buf.is_empty() {
-                return Ok(count);
-            }
-            if self.new > 0 {
-                let count = self.layer.by_ref().take(self.new).read(buf)?;
-                self.new -= count as u64;
-                return match count {
-                    0 => Err(io::ErrorKind::UnexpectedEof.into()),
-                    count => Ok(count),
-                };
-            }
-            let Some(step) = self.steps.next() else {
-                return Ok(0);
+        for step in &self.steps {
+            to.write_all(&step.head())?;
+            let mut piece = layer.by_ref().take(step.length().into());
+            let count = match step {
+                Step::New { .. } => io::copy(&mut piece, &mut to)?,
+                Step::Known { .. } => io::copy(&mut piece, &mut io::sink())?,
             };
-            self.head = io::Cursor::new(step.head());
-            match step {
-                Step::New { length } => self.new = u64::from(*length),
-                Step::Known { length, .. } => {
-                    let known = &mut self.layer.by_ref().take(u64::from(*length));
-                    io::copy(known, &mut io::sink())?;
-                }
+            if count < step.length().into() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+        to.try_finish()
     }
 }
 
 /// A layer that is made again of a difference, as it is read.
 pub(super) struct Rebuilt<'a> {
-    from: &'a mut dyn Read,
+    from: Decoder<&'a mut dyn Read>,
     layers: Vec<Blob>,
     step: Step,
     /// Bytes that may still come: the layer's.
@@ -238,10 +218,18 @@ impl<'a> Rebuilt<'a> {
     /// `open` finds the layers that are known.
     pub(super) fn new(
         from: &'a mut dyn Read,
-        size: u64,
+        limits: Limits,
         open: &mut dyn FnMut(&Digest) -> Result<Blob>,
     ) -> Result<Self> {
-        let count = u16::from_be_bytes(taken(from)?);
+        let mut from = Decoder::new(from, limits)?;
+        let size = u64::from_be_bytes(taken(&mut from)?);
+        if size > limits.layer_bytes_max {
+            return Err(Error::invalid(format!(
+                "it is to make {size} bytes, at most {} are allowed",
+                limits.layer_bytes_max
+            )));
+        }
+        let count = u16::from_be_bytes(taken(&mut from)?);
         if usize::from(count) > LAYERS_MAX {
             return Err(Error::invalid(format!(
                 "it refers to {count} layers, at most {LAYERS_MAX} are allowed"
@@ -249,7 +237,7 @@ impl<'a> Rebuilt<'a> {
         }
         let mut layers = Vec::new();
         for _ in 0..count {
-            layers.push(open(&Digest::from_bytes(taken(from)?))?);
+            layers.push(open(&Digest::from_bytes(taken(&mut from)?))?);
         }
         Ok(Self {
             from,
@@ -257,6 +245,11 @@ impl<'a> Rebuilt<'a> {
             step: Step::New { length: 0 },
             rest: size,
         })
+    }
+
+    /// Bytes that are still to come out, as it says itself.
+    pub(super) fn rest(&self) -> u64 {
+        self.rest
     }
 
     /// The next step that has bytes; none at the end.
@@ -268,12 +261,12 @@ impl<'a> Rebuilt<'a> {
             }
             self.step = match kind {
                 [NEW] => Step::New {
-                    length: u32::from_be_bytes(taken(self.from)?),
+                    length: u32::from_be_bytes(taken(&mut self.from)?),
                 },
                 [KNOWN] => Step::Known {
-                    layer: u16::from_be_bytes(taken(self.from)?),
-                    at: u64::from_be_bytes(taken(self.from)?),
-                    length: u32::from_be_bytes(taken(self.from)?),
+                    layer: u16::from_be_bytes(taken(&mut self.from)?),
+                    at: u64::from_be_bytes(taken(&mut self.from)?),
+                    length: u32::from_be_bytes(taken(&mut self.from)?),
                 },
                 [other] => return Err(wrong(&format!("it has a step of kind {other}"))),
             };
@@ -341,7 +334,8 @@ mod tests {
 
     /// What comes out of a difference to one layer, `known`, of 10 bytes at most.
     fn rebuilt(steps: &[&[u8]]) -> Result<Vec<u8>> {
-        let mut bytes = [&1_u16.to_be_bytes()[..], Digest::of(b"known").bytes()].concat();
+        let mut bytes = [&10_u64.to_be_bytes()[..], &1_u16.to_be_bytes()].concat();
+        bytes.extend(Digest::of(b"known").bytes());
         steps.iter().for_each(|step| bytes.extend(*step));
         let mut open = |layer: &Digest| {
             assert_eq!(*layer, Digest::of(b"known"));
@@ -350,7 +344,7 @@ mod tests {
             Ok(Blob::packed(file)?)
         };
         let mut all = Vec::new();
-        Rebuilt::new(&mut bytes.as_slice(), 10, &mut open)?.read_to_end(&mut all)?;
+        Rebuilt::new(&mut bytes.as_slice(), Limits::default(), &mut open)?.read_to_end(&mut all)?;
         Ok(all)
     }
 
@@ -376,8 +370,11 @@ mod tests {
             let refused = rebuilt(&steps).expect_err(says);
             assert!(refused.message.contains(says), "{refused}: not {says:?}");
         }
-        let many = u16::MAX.to_be_bytes();
         let mut open = |_: &Digest| -> Result<Blob> { panic!("no layer is opened") };
-        assert!(Rebuilt::new(&mut &many[..], 10, &mut open).is_err());
+        for (size, layers) in [(10, u16::MAX), (u64::MAX >> 1, 1)] {
+            let head = [&size.to_be_bytes()[..], &layers.to_be_bytes()].concat();
+            let refused = Rebuilt::new(&mut &head[..], Limits::default(), &mut open).err();
+            assert!(refused.unwrap().message.contains("are allowed"));
+        }
     }
 }

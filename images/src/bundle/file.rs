@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     archive::name_of,
+    compression::plain,
     config::ImageConfig,
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -98,7 +99,7 @@ impl Bundle {
                     Part::Layer(..) => {
                         return Err(within(Error::invalid("a bundle has whole layers only")));
                     }
-                    Part::Difference(link) => Some((link.digest, false)),
+                    Part::Difference(link, _) => Some((link.digest, false)),
                     Part::Said | Part::Small(..) => None,
                 },
             };
@@ -215,6 +216,18 @@ impl Bundle {
             .collect()
     }
 
+    /// For each of these, the blob that whoever got it has: the layer, or of a
+    /// difference its content.
+    #[must_use]
+    pub fn kept_as(&self) -> BTreeMap<Digest, Digest> {
+        let layers = self.entries.iter().filter_map(|entry| entry.layer);
+        let kept = layers.map(|(layer, is_whole)| match is_whole {
+            true => (layer, layer),
+            false => (layer, self.reading.content(&layer).unwrap_or(layer)),
+        });
+        kept.collect()
+    }
+
     /// Layers that whoever gets it must have: it builds on another bundle.
     #[must_use]
     pub fn left_out(&self) -> Vec<Digest> {
@@ -234,6 +247,14 @@ impl Bundle {
         layers.map(|(_, link)| (link.digest, link.size)).collect()
     }
 
+    /// The digest of what is in each of these.
+    pub(super) fn contents(&self) -> BTreeMap<Digest, Digest> {
+        let layers = self.brings().into_iter();
+        layers
+            .filter_map(|layer| Some((layer, self.reading.content(&layer)?)))
+            .collect()
+    }
+
     /// Its images got plain layers.
     pub(super) fn is_uncompressed(&self) -> bool {
         let index = self.reading.index();
@@ -242,18 +263,28 @@ impl Bundle {
 
     /// Layers that are in it as they are.
     pub(super) fn whole_layers(&self) -> impl Iterator<Item = (Digest, Span)> {
-        self.entries.iter().filter_map(|entry| match entry.layer {
-            Some((layer, true)) => {
-                let (at, size) = entry.body;
-                Some((layer, Span::new(&self.file, at, size)))
-            }
-            _ => None,
+        self.bodies(true)
+    }
+
+    /// The bytes of whole layers, or of differences.
+    fn bodies(&self, are_whole: bool) -> impl Iterator<Item = (Digest, Span)> {
+        self.entries.iter().filter_map(move |entry| {
+            let (layer, _) = entry.layer.filter(|(_, is_whole)| *is_whole == are_whole)?;
+            let (at, size) = entry.body;
+            Some((layer, Span::new(&self.file, at, size)))
         })
     }
 
-    /// Holds every layer against its digest; tells the bytes that were read. What
-    /// is a difference to an earlier bundle is checked where that one is.
+    /// Holds every layer against its digest; tells the bytes that were read. Of a
+    /// difference to an earlier bundle only its checksum is known here: what it makes
+    /// is checked where that one is.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<()> {
+        for (layer, difference) in self.bodies(false) {
+            let size = difference.size();
+            let read = plain(difference).and_then(|mut all| io::copy(&mut all, &mut io::sink()));
+            read.map_err(|e| Error::from(e).within(format_args!("layer {layer}")))?;
+            progress(size);
+        }
         for (expected, layer) in self.whole_layers() {
             let mut bytes = HashingReader::new(layer);
             io::copy(&mut bytes, &mut io::sink())?;

@@ -9,7 +9,7 @@
 //! index.json            the images by name, the stack, the bundle it builds on
 //! index.json.minisig    perhaps: minisign's signature of it
 //! blobs/sha256/…        documents first, then layers: each said by one before
-//! differences/sha256/…  layers again, as what is new in them since the base
+//! differences/sha256/…  other layers, as what is new in them since the base
 //! ```
 //!
 //! On its way to a node that has begun with a layer, `rests/sha256/…` is what
@@ -36,7 +36,7 @@ pub use sign::{PublicKey, SecretKey};
 pub use source::{Archive, Source};
 
 use crate::{Digest, manifest::Descriptor};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 
 /// Of the file that describes the stack.
@@ -48,6 +48,9 @@ const BASE_ANNOTATION: &str = "dev.skep.bundle.base";
 /// There, too: the bytes of each layer that the base brings, as a JSON object by
 /// digest. Differences refer to these layers, and no manifest here speaks of them.
 const BASE_LAYERS_ANNOTATION: &str = "dev.skep.bundle.base.layers";
+/// There, too: for each of these that is compressed, by the digest of its content, its
+/// own. Differences refer to contents.
+const BASE_PACKED_ANNOTATION: &str = "dev.skep.bundle.base.packed";
 /// There, too: images got plain layers, and bundles that build on this one
 /// do the same.
 const UNCOMPRESSED_ANNOTATION: &str = "dev.skep.bundle.uncompressed";
@@ -56,7 +59,7 @@ const LAYOUT_FILE: &str = "oci-layout";
 const INDEX_FILE: &str = "index.json";
 const SIGNATURE_FILE: &str = "index.json.minisig";
 const BLOB_FOLDER: &str = "blobs/sha256/";
-/// Named by the layer that comes out.
+/// Named by the layer whose content comes out.
 const DIFFERENCE_FOLDER: &str = "differences/sha256/";
 /// The same.
 const REST_FOLDER: &str = "rests/sha256/";
@@ -84,9 +87,18 @@ impl Index {
 
     /// Bytes of a layer that the base brought; older bundles do not say it.
     fn base_bytes(&self, layer: &Digest) -> Option<u64> {
-        let said = self.annotations.get(BASE_LAYERS_ANNOTATION)?;
-        let sizes: BTreeMap<Digest, u64> = serde_json::from_str(said).ok()?;
-        sizes.get(layer).copied()
+        self.said_of(BASE_LAYERS_ANNOTATION, layer)
+    }
+
+    /// The compressed layer in which the base brought that content.
+    fn base_packed(&self, content: &Digest) -> Option<Digest> {
+        self.said_of(BASE_PACKED_ANNOTATION, content)
+    }
+
+    fn said_of<T: DeserializeOwned>(&self, annotation: &str, layer: &Digest) -> Option<T> {
+        let said = self.annotations.get(annotation)?;
+        let mut all: BTreeMap<Digest, T> = serde_json::from_str(said).ok()?;
+        all.remove(layer)
     }
 
     fn of_type(&self, media_type: &str) -> Option<&Descriptor> {

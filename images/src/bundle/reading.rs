@@ -42,8 +42,8 @@ pub(super) enum Part {
     Small(Digest, Vec<u8>),
     /// A layer from one of its bytes on: the body is still to be read.
     Layer(Descriptor, u64),
-    /// A layer's difference to others: the same.
-    Difference(Descriptor),
+    /// The difference to others of a layer's content, which has that digest: the same.
+    Difference(Descriptor, Digest),
 }
 
 /// A bundle as far as it was read.
@@ -176,8 +176,10 @@ impl Reading {
     }
 
     fn difference(&mut self, digest: Digest, size: u64) -> Result<Part> {
-        match self.meet(digest)? {
-            (Role::Layer, link) if size <= link.size => Ok(Part::Difference(link)),
+        match (self.meet(digest)?, self.content(&digest)) {
+            ((Role::Layer, link), Some(content)) if size <= link.size => {
+                Ok(Part::Difference(link, content))
+            }
             _ => Err(Error::invalid(
                 "only of a layer, and smaller than it, is there a difference",
             )),

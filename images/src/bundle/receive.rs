@@ -26,9 +26,9 @@ use std::{
 /// What is done with a layer at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It comes in; the digest is the packed layer's.
+    /// It comes in; the digest is the packed layer's, or of a difference the unpacked one's.
     Receive,
-    /// It comes from elsewhere, as the bundle leaves it out; the packed one's again.
+    /// It comes from elsewhere, as the bundle leaves it out; the packed one's.
     Fetch,
     /// It becomes a folder; the digest is the unpacked layer's.
     Unpack,
@@ -188,13 +188,13 @@ impl Arrival<'_> {
                 }
                 Part::Layer(link, start) => self.layer(&link, Some(start), body, progress),
                 // Built of others only if it is not here.
-                Part::Difference(link) if self.inner.blobs.size(&link.digest).is_some() => {
-                    self.lease.pin(link.digest);
+                Part::Difference(link, content) if self.has(link.digest) || self.has(content) => {
                     Ok(())
                 }
-                Part::Difference(link) => {
+                Part::Difference(_, content) => {
                     let mut open = |layer: &Digest| self.base_layer(*layer, bring, progress);
-                    let mut body = Rebuilt::new(body, link.size, &mut open)?;
+                    let mut body = Rebuilt::new(body, limits, &mut open)?;
+                    let link = Descriptor::new("", content, body.rest());
                     self.layer(&link, None, &mut body, progress)
                 }
             }
@@ -204,6 +204,12 @@ impl Arrival<'_> {
         let index = self.lease.write(&mut self.reading.text()?, None)?;
         self.contents.put("index.json", index);
         self.check_whole(bring, progress)
+    }
+
+    /// Whether a blob is here; then it stays.
+    fn has(&mut self, blob: Digest) -> bool {
+        self.lease.pin(blob);
+        self.inner.blobs.size(&blob).is_some()
     }
 
     /// Keeps one layer, and remembers that it is here. It comes from its byte
@@ -218,8 +224,7 @@ impl Arrival<'_> {
         let (digest, total) = (link.digest, link.size);
         let mut current = start.unwrap_or_default();
         // Else what came of it before could go to make room for the rest.
-        self.lease.pin(digest);
-        let is_here = self.inner.blobs.size(&digest).is_some();
+        let is_here = self.has(digest);
         if is_here && current > 0 {
             return Ok(());
         }
@@ -268,8 +273,10 @@ impl Arrival<'_> {
         let mut later = 0_u64;
         for link in self.reading.left_out() {
             // Else what is here already could go to make room for the rest.
-            self.lease.pin(link.digest);
-            if self.inner.blobs.size(&link.digest).is_none() {
+            let content = self.reading.content(&link.digest);
+            let ways = || content.iter().chain([&link.digest]);
+            ways().for_each(|blob| self.lease.pin(*blob));
+            if ways().all(|blob| self.inner.blobs.size(blob).is_none()) {
                 later = later.saturating_add(link.size);
             }
         }
@@ -290,28 +297,17 @@ impl Arrival<'_> {
         }
         let links: Vec<_> = self.reading.left_out().cloned().collect();
         for Descriptor { digest, size, .. } in links {
-            self.lease.pin(digest);
-            if self.inner.blobs.size(&digest).is_some() {
+            if self.has(digest) {
                 continue;
             }
             let content = self.reading.content(&digest);
-            if let Some(content) = content {
-                self.lease.pin(content);
-                if self.inner.blobs.size(&content).is_some() {
-                    continue;
-                }
+            if content.is_some_and(|content| self.has(content)) {
+                continue;
             }
             let Some(base) = base else {
                 return Err(Error::invalid(format!("the bundle lacks layer {digest}")));
             };
-            let mut fetched = self.fetch(digest, Some(size), bring, progress);
-            // Perhaps all others have it only unpacked, too.
-            if fetched.is_err()
-                && let Some(content) = content.filter(|content| *content != digest)
-                && self.fetch(content, None, bring, progress).is_ok()
-            {
-                fetched = Ok(());
-            }
+            let fetched = self.fetch(digest, Some(size), content, bring, progress);
             fetched.map_err(|why| {
                 Error::invalid(format!(
                     "the bundle leaves out what the bundle {base} brought, and this node has \
@@ -322,35 +318,53 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// A layer that another bundle brought, here or elsewhere.
+    /// The content of a layer that another bundle brought, here or elsewhere.
     fn base_layer(
         &mut self,
-        layer: Digest,
+        content: Digest,
         bring: &mut Bring<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<Blob> {
-        self.lease.pin(layer);
-        if self.inner.blobs.size(&layer).is_none() {
-            let size = self.reading.index()?.base_bytes(&layer);
-            self.fetch(layer, size, bring, progress).map_err(|why| {
+        let index = self.reading.index()?;
+        let layer = index.base_packed(&content).unwrap_or(content);
+        let size = index.base_bytes(&layer);
+        if !self.has(content) && !self.has(layer) {
+            let fetched = self.fetch(layer, size, Some(content), bring, progress);
+            fetched.map_err(|why| {
                 Error::invalid(format!(
                     "it is told as a difference to layer {layer} of an earlier bundle, which \
                      this node has not got: deploy that one here first ({why})"
                 ))
             })?;
         }
-        self.inner.blobs.reader(&layer)
+        // It has become no folder here: it is another platform's, or has just come.
+        if !self.has(content) {
+            let packed = self.inner.blobs.reader(&layer)?;
+            self.inner.check_room(0, packed.size())?;
+            let mut plain = Decoder::new(packed, self.inner.limits)?;
+            self.lease.write(&mut plain, Some(content))?;
+        }
+        self.inner.blobs.reader(&content)
     }
 
+    /// Has a layer come from elsewhere, or else its content: perhaps all others have
+    /// only that.
     fn fetch(
         &mut self,
         layer: Digest,
         size: Option<u64>,
+        content: Option<Digest>,
         bring: &mut Bring<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<()> {
         self.goes_on = true;
-        bring(layer, size, &mut |at| progress(Step::Fetch, at))?;
+        let mut bring = |blob, size| bring(blob, size, &mut |at| progress(Step::Fetch, at));
+        if let Err(why) = bring(layer, size) {
+            let content = content.filter(|content| *content != layer);
+            content
+                .and_then(|content| bring(content, None).ok())
+                .ok_or(why)?;
+        }
         self.goes_on = false;
         // It was left as if for another try: this one clears it up.
         self.lease.adopt_arrived();

@@ -11,6 +11,8 @@ use std::{fmt, str::FromStr};
 const PLAIN: [u8; 2] = *b"Ed";
 /// Signs their BLAKE2b-512: what minisign writes unless told otherwise.
 const HASHED: [u8; 2] = *b"ED";
+/// Of the derivation of a key from a password: minisign's, which bound its memory, too.
+const OPERATIONS_MAX: u64 = 1 << 25;
 const TRUSTED: &str = "trusted comment: ";
 const UNTRUSTED: &str = "untrusted comment: ";
 
@@ -62,30 +64,36 @@ impl FromStr for PublicKey {
 }
 
 impl SecretKey {
-    /// From the text of minisign's file of a secret key without a password.
+    /// From the text of minisign's file of a secret key. `password` is asked for if
+    /// the key has one; opening it takes some seconds and a gigabyte of memory.
     ///
     /// # Errors
-    /// The text is no such key, is damaged, or is protected by a password.
-    pub fn parse(text: &str) -> Result<Self> {
+    /// The text is no such key or is damaged, or the password is not its.
+    pub fn parse(text: &str, password: &mut dyn FnMut() -> Result<String>) -> Result<Self> {
         let wrong = || Error::invalid("not a minisign secret key");
-        let bytes: [u8; 158] = decode(payload(text)).ok_or_else(wrong)?;
-        let field = |from: usize, to: usize| bytes.get(from..to).unwrap_or_default();
-        if field(0, 2) != PLAIN || field(4, 6) != b"B2" {
-            return Err(wrong());
-        }
-        // Where the name of a key derivation stands, two zeros mean none.
-        if field(2, 4) != [0, 0] {
-            return Err(Error::invalid(
-                "the secret key is protected by a password: give one without, \
-                 as \"minisign -C -W -s KEY\" makes of it",
-            ));
-        }
-        // Salt and two limits of the derivation stand between, a checksum behind:
-        // minisign writes none without a password.
-        let (id, seed, public) = (field(54, 62), field(62, 94), field(94, 126));
-        let pair = Ed25519KeyPair::from_seed_and_public_key(seed, public).map_err(|_| {
-            Error::invalid("the secret key is damaged: its halves do not belong together")
-        })?;
+        let mut bytes: [u8; 158] = decode(payload(text)).ok_or_else(wrong)?;
+        // Names of three algorithms, salt and two limits of the derivation; then the key
+        // and a checksum, which minisign writes only with a password.
+        let (head, key) = bytes.split_at_mut(54);
+        let why = match &*head {
+            [b'E', b'd', 0, 0, b'B', b'2', ..] => {
+                "it is damaged: its halves do not belong together"
+            }
+            [b'E', b'd', b'S', b'c', b'B', b'2', derivation @ ..] => {
+                let (salt, limits) = derivation.split_at(32);
+                let costs = costs(limits).ok_or_else(wrong)?;
+                let mut stream = vec![0; key.len()];
+                scrypt::scrypt(password()?.as_bytes(), salt, &costs, &mut stream)
+                    .map_err(|_| wrong())?;
+                key.iter_mut().zip(stream).for_each(|(to, by)| *to ^= by);
+                "the password does not open it"
+            }
+            _ => return Err(wrong()),
+        };
+        let field = |from: usize, to: usize| key.get(from..to).unwrap_or_default();
+        let (id, seed, public) = (field(0, 8), field(8, 40), field(40, 72));
+        let pair = Ed25519KeyPair::from_seed_and_public_key(seed, public)
+            .map_err(|_| Error::invalid(format!("secret key: {why}")))?;
         let id = id.try_into().map_err(|_| wrong())?;
         Ok(Self { id, pair })
     }
@@ -182,6 +190,24 @@ impl Signature {
             ))),
         }
     }
+}
+
+/// scrypt's costs (RFC 7914) for limits of operations and of bytes of memory, as
+/// libsodium chooses them; `None`: they are larger than minisign's ever are.
+fn costs(limits: &[u8]) -> Option<scrypt::Params> {
+    /// Of 128 bytes, in each of scrypt's cells.
+    const BLOCKS: u32 = 8;
+    let (operations, memory) = limits.split_first_chunk()?;
+    let operations = u64::from_le_bytes(*operations).max(1 << 15);
+    let memory = u64::from_le_bytes(memory.try_into().ok()?);
+    if operations > OPERATIONS_MAX {
+        return None;
+    }
+    let steps = operations / 4 / u64::from(BLOCKS);
+    let cells = steps.min(memory / 128 / u64::from(BLOCKS)).max(2).ilog2();
+    let lanes = u32::try_from(steps >> cells).ok()?;
+    let length = scrypt::Params::RECOMMENDED_LEN;
+    scrypt::Params::new(u8::try_from(cells).ok()?, BLOCKS, lanes, length).ok()
 }
 
 /// minisign writes it as one number, the last byte first.

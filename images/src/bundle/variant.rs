@@ -1,7 +1,7 @@
 //! An image for one platform, as it goes into a bundle: as its source has it, or
-//! with plain layers. Where a file changes, a plain layer changes there, and a
-//! compressed one from there to its end. The config stays, and with it the
-//! image's id; the manifest is another, and with it the digest after `@`.
+//! with plain layers, which a node need not keep beside their folders. The config
+//! stays, and with it the image's id; the manifest is another, and with it the digest
+//! after `@`.
 
 use super::Source;
 use crate::{
@@ -31,6 +31,8 @@ pub(super) struct Variant {
 #[derive(Clone)]
 pub(super) struct Layer {
     pub(super) link: Descriptor,
+    /// Of the plain tar; `None`: its image's config does not say.
+    pub(super) content: Option<Digest>,
     /// Index in the recipe's sources.
     source: usize,
     /// What is there: the layer, or the same compressed.
@@ -78,8 +80,9 @@ impl Variant {
 
 impl Layer {
     /// As its source has it.
-    pub(super) fn new(link: Descriptor, source: usize) -> Self {
+    pub(super) fn new(link: Descriptor, content: Option<Digest>, source: usize) -> Self {
         Self {
+            content,
             source,
             blob: link.digest,
             link,

@@ -57,8 +57,9 @@ impl Bench {
     fn after(&self, base: &[u8], sources: &[Box<dyn Source>]) -> Vec<u8> {
         let base = Bundle::open(&self.write("base.skep", base), &[]).unwrap();
         let images = names(&["web:1"]);
+        let spool = self.folder.path().join("spool");
         let mut next = recipe(&images, sources);
-        next.base = Some(&base);
+        (next.base, next.spool) = (Some(&base), &spool);
         made(&next)
     }
 }
@@ -71,6 +72,7 @@ fn recipe<'a>(images: &'a [String], sources: &'a [Box<dyn Source>]) -> Recipe<'a
         platforms: &[],
         sources,
         base: None,
+        spool: Path::new(""),
         is_uncompressed: false,
         key: None,
         comment: "",
@@ -95,7 +97,7 @@ fn bring(from: &Store, to: &Store, layer: Digest, size: Option<u64>) -> crate::R
     let offer = offer.ok_or_else(|| Error::not_found("nobody has it"))?;
     let list = from.chunks(&layer)?;
     let mut fetch = to.fetch(layer, None, None);
-    let partial = fetch.open(layer, size.unwrap(), &list)?;
+    let partial = fetch.open(layer, size.unwrap_or(crate::listed_bytes(&list)), &list)?;
     for part in partial.lacking() {
         let mut bytes = Vec::new();
         for (at, length) in partial.wanted(part) {
@@ -213,9 +215,7 @@ fn a_later_bundle_leaves_out_what_an_earlier_one_brought() {
     let old_bundle = Bundle::open(&bench.write("old.skep", &old), &[]).unwrap();
     let sources =
         [bench.source(&layout("web:1", &[hello(), layer("v1", 50_000), layer("v2", 10)]).tar())];
-    let mut next = recipe(&images, &sources);
-    next.base = Some(&old_bundle);
-    let new = made(&next);
+    let new = bench.after(&old, &sources);
     assert!(new.len() < 20_000);
     let new_bundle = bench.open(&new, &[]).unwrap();
     assert_eq!(
@@ -308,7 +308,7 @@ fn a_layer_that_changed_a_little_is_told_by_what_is_new() {
     receive(&store, second.as_slice(), &[]).unwrap();
 
     // A difference that makes something else is refused.
-    let bad = swapped(&second, b"one line more", b"one line less");
+    let bad = with_differences(&second, |new| swapped(&new, b"line more", b"line less"));
     let other = bench.store("b");
     receive(&other, first.as_slice(), &[]).unwrap();
     let refused = receive(&other, bad.as_slice(), &[]).unwrap_err();
@@ -317,6 +317,106 @@ fn a_layer_that_changed_a_little_is_told_by_what_is_new() {
         "{refused}"
     );
     assert_eq!(other.missing(&[Digest::of(&new)]).len(), 1);
+    // One that a stick has spoilt is found without a node.
+    let mut spoilt = second;
+    let last = spoilt.iter().rposition(|byte| *byte != 0).unwrap();
+    spoilt[last - 100] ^= 1;
+    assert!(
+        bench
+            .open(&spoilt, &[])
+            .unwrap()
+            .verify(&mut |_| {})
+            .is_err()
+    );
+}
+
+/// A bundle in whose differences something else is packed.
+fn with_differences(bundle: &[u8], change: impl Fn(Vec<u8>) -> Vec<u8>) -> Vec<u8> {
+    let mut other = Tar::new();
+    for entry in tar::Archive::new(bundle).entries().unwrap() {
+        let (entry, mut body) = (entry.unwrap(), Vec::new());
+        let name = entry.path().unwrap().display().to_string();
+        crate::plain(entry).unwrap().read_to_end(&mut body).unwrap();
+        if name.starts_with("differences/") {
+            body = gzip(&change(body));
+        }
+        other = other.file(&name, body);
+    }
+    other.done()
+}
+
+/// An archive of `web:1` as a registry has it, one line of which is `version`.
+fn compressed(platform: &str, pack: fn(&[u8]) -> Vec<u8>, version: &str) -> Vec<u8> {
+    let mut changed = Tar::new().file("version", version);
+    changed.0.extend(noise(0..100).0);
+    let layers = [hello(), changed.done()].map(|layer| (pack(&layer), layer));
+    let mut layout = Layout::default();
+    let image = layout.image(platform, &layers);
+    layout.name(image, "web:1");
+    layout.tar()
+}
+
+#[test]
+fn compressed_layers_are_told_by_what_is_new_and_images_keep_their_digests() {
+    // Another platform's layers become no folders.
+    let host = Platform::host().to_string();
+    let sources = |bench: &Bench, pack, version| {
+        [host.as_str(), "linux/s390x"]
+            .map(|of| compressed(of, pack, &format!("{version} {of}")))
+            .map(|archive| bench.source(&archive))
+    };
+    for pack in [gzip, zstd] {
+        let bench = Bench::new();
+        let (images, store) = (names(&["web:1"]), bench.store("a"));
+        let first = made(&recipe(&images, &sources(&bench, pack, 1)));
+        let second = bench.after(&first, &sources(&bench, pack, 2));
+        let at_hand = [3, 2].map(|version| sources(&bench, pack, version));
+        let at_hand: Vec<_> = at_hand.into_iter().flatten().collect();
+        let third = bench.after(&second, &at_hand);
+        receive(&store, first.as_slice(), &[]).unwrap();
+        for (version, bundle) in [(2, &second), (3, &third), (3, &third)] {
+            assert!(bundle.len() < first.len() / 10, "{} bytes", bundle.len());
+            bench
+                .open(bundle, &[])
+                .unwrap()
+                .verify(&mut |_| {})
+                .unwrap();
+            receive(&store, bundle.as_slice(), &[]).unwrap();
+            // Another time nothing of it would be sent.
+            let kept = bench.open(bundle, &[]).unwrap().kept_as();
+            let kept: Vec<Digest> = kept.into_values().collect();
+            assert_eq!((kept.len(), store.missing(&kept).len()), (2, 0));
+            let whole = bench.store(&format!("whole{version}"));
+            let bundle = made(&recipe(&images, &sources(&bench, pack, version)));
+            receive(&whole, bundle.as_slice(), &[]).unwrap();
+            let [image, meant] = [&store, &whole].map(|of| of.resolve("web:1", None).unwrap());
+            assert_eq!((image.id, &image.target), (meant.id, &meant.target));
+            let file = store.layers(&image.id).unwrap()[1].join("version");
+            let said = fs::read_to_string(file).unwrap();
+            assert_eq!(said, format!("{version} {host}"));
+            assert_eq!(store.distribution("web:1").unwrap().platforms.len(), 2);
+        }
+    }
+}
+
+#[test]
+fn a_compressed_base_comes_from_elsewhere_as_it_is_there() {
+    let bench = Bench::new();
+    let host = Platform::host().to_string();
+    let source = |version| bench.source(&compressed(&host, gzip, version));
+    let first = made(&recipe(&names(&["web:1"]), &[source("1")]));
+    let second = bench.after(&first, &[source("2")]);
+    let third = bench.after(&second, &[source("3"), source("2")]);
+    let there = bench.store("there");
+    // It has the first packed, and of the second only the content.
+    for (base, next, version) in [(&first, &second, "2"), (&second, &third, "3")] {
+        receive(&there, base.as_slice(), &[]).unwrap();
+        let here = bench.store(version);
+        let mut fetch = |layer, size, _: &mut dyn FnMut(_)| bring(&there, &here, layer, size);
+        let received = here.receive(next.as_slice(), &[], &mut fetch, &mut |_, _| {});
+        let file = here.layers(&received.unwrap().images[0].id).unwrap()[1].join("version");
+        assert_eq!(fs::read_to_string(file).unwrap(), version);
+    }
 }
 
 #[test]
@@ -396,14 +496,7 @@ fn a_third_bundle_is_as_small_as_the_second_while_its_images_are_at_hand() {
 fn compressed_layers_stored_uncompressed_are_told_by_what_is_new_too() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
-    let archive = |version: &str| {
-        let layers = [hello(), noise(0..100).file("version", version).done()];
-        let layers = layers.map(|layer| (gzip(&layer), layer));
-        let mut layout = Layout::default();
-        let image = layout.image(&Platform::host().to_string(), &layers);
-        layout.name(image, "web:1");
-        layout.tar()
-    };
+    let archive = |version: &str| compressed(&Platform::host().to_string(), gzip, version);
     let new_archive = archive("2");
     let (old, new) = ([bench.source(&archive("1"))], [bench.source(&new_archive)]);
     let mut first = recipe(&images, &old);
@@ -637,7 +730,7 @@ fn what_is_wrong_is_refused_by_name_and_leaves_nothing() {
     let bench = Bench::new();
     let images = names(&["web:1", "db:1"]);
     let sources = [bench.source(&two())];
-    let key = SecretKey::parse(SECRET).unwrap();
+    let key = SecretKey::parse(SECRET, &mut || panic!("it has no password")).unwrap();
     let unsigned = made(&recipe(&images, &sources));
     let mut recipe = recipe(&images, &sources);
     (recipe.key, recipe.comment) = (Some(&key), "for a test");
@@ -673,7 +766,7 @@ fn what_is_wrong_is_refused_by_name_and_leaves_nothing() {
 
 #[test]
 fn signatures_are_minisigns() {
-    let key = SecretKey::parse(SECRET).unwrap();
+    let key = SecretKey::parse(SECRET, &mut || panic!("it has no password")).unwrap();
     assert_eq!(key.public().to_string(), PUBLIC);
     assert_eq!(key.public().id(), "A238E209B137FED5");
     let file = format!("untrusted comment: minisign public key\n{PUBLIC}\n");
@@ -684,12 +777,27 @@ fn signatures_are_minisigns() {
         Cmt1EYxfn/ht/eakDg1AXFB0JBu2wTYY4EKox+hLHyuJPrmiyhSdNi+S2vhsE/0mDPzFtAs3AZuiqI8dcaxnCA==\n";
     let ours = key.sign(b"hello", "a comment");
     assert_eq!(ours.split_once('\n').unwrap().1, theirs);
-    let locked = SECRET.replace("RWQAAEIy", "RWRTY0Iy");
-    let refused = SecretKey::parse(&locked).err().unwrap();
-    assert!(refused.message.contains("password"), "{refused}");
     for text in ["", "x", SECRET, "RWTV"] {
         assert!(text.parse::<PublicKey>().is_err(), "{text}");
     }
+}
+
+#[test]
+fn a_key_with_a_password_opens_with_that() {
+    // Made by `minisign -G`, where it had little memory.
+    let locked = "RWRTY0IyljJumj+ZpXqWGTp/t6S5cCz271NfppLmUyqM2AVQenUAAAgAAAAAAAAAAAEAAAAAtDTxb8WLMr7/DalgBaJJAe7pjfvahNcOpZqM0BS2FZWdFM3jzzFBRyRBeKEyL6E1bN/QVys1tkLG3kt0qhsNOrOdqiRwcFkIddGWPmH27M4kSp0AIfeRaY9E0lJt5Xj/GARje66rm4s=";
+    let open = |text: &str, password: &str| {
+        let key = SecretKey::parse(text, &mut || Ok(password.to_owned()));
+        key.map_or_else(|refused| refused.message, |key| key.public().to_string())
+    };
+    let public = "RWTAofQ0m14dANn5IVayNWspG9W3w/CkVzzGFGGr6fEBYefV23jqFYhi";
+    assert_eq!(open(locked, "sesame"), public);
+    assert_eq!(
+        open(locked, "barley"),
+        "secret key: the password does not open it"
+    );
+    let endless = locked.replace("AAgAAAAAAAAA", "AAgAAAEAAAAA");
+    assert_eq!(open(&endless, "sesame"), "not a minisign secret key");
 }
 
 #[test]

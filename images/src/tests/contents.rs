@@ -266,6 +266,7 @@ fn bundle(from: &Store, base: Option<&Bundle>) -> Vec<u8> {
         platforms: &[],
         sources: &sources,
         base,
+        spool: "".as_ref(),
         is_uncompressed: false,
         key: None,
         comment: "",

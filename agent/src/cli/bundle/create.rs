@@ -1,13 +1,15 @@
 //! `bundle create`: a stack as it would be deployed from here, and its images,
 //! into one file.
 
-use super::node;
 use super::passphrase::{self, Secrets};
+use super::{BASE64_LABEL, KEY_BYTES_MAX, node};
 use crate::cli::command::{Arity, Command, Invocation};
 use crate::cli::exit::{self, Exit, Outcome};
-use crate::cli::{credentials, files, stack, units};
+use crate::cli::{credentials, files, stack, swarm, units};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressStyle};
-use skep_control::compose::{self, FILE_BYTES_MAX, Loaded, NewFile};
+use skep_control::compose::{self, FILE_BYTES_MAX, Loaded};
 use skep_control::model::{FileKind, PUBLISH_LABEL};
 use skep_images::Platform;
 use skep_images::bundle::{Archive, Bundle, Recipe, SecretKey, Source, create};
@@ -27,17 +29,14 @@ o output string Write to this file
 . from list Where images are: socket (the default: skep's or Docker's), or an archive's file or layout's folder: docker-archive:PATH, oci-archive:PATH, oci-layout:PATH; or registry, for those that images' names say; repeatable
 . insecure-registry list A registry that is reached without a certificate
 . registry-mirror list Ask this mirror of Docker Hub first
-. base string Leave out layers that this earlier bundle brought
-. uncompressed bool Store layers uncompressed: the file is larger, and a later one with it as --base has only what changed in them
+. base string Bring only what has changed since this earlier bundle
+. uncompressed bool Store layers uncompressed: the file is larger, and images take less on the nodes' cards
 . sign string Sign with the minisign secret key in this file
 . with-secrets bool Bring the stack's secrets too, sealed to a passphrase",
         passphrase::FLAGS,
     ],
     run,
 );
-
-/// Bytes of a secret key's file read at most.
-const KEY_BYTES_MAX: u64 = 4 << 10;
 
 fn run(inv: &Invocation) -> Outcome {
     let flags = &inv.flags;
@@ -84,6 +83,7 @@ fn run(inv: &Invocation) -> Outcome {
         .collect();
     let images: Vec<String> = images.into_iter().collect();
     let sources = sources(inv, &images)?;
+    let spool = format!("{output}.{}.new", std::process::id());
     let recipe = Recipe {
         stack: text.as_bytes(),
         secrets: secrets.as_deref(),
@@ -91,6 +91,7 @@ fn run(inv: &Invocation) -> Outcome {
         platforms: &platforms,
         sources: &sources,
         base: base.as_ref(),
+        spool: Path::new(&spool),
         is_uncompressed: flags.bool("uncompressed"),
         key: key.as_ref(),
         comment: &format!("timestamp:{}\tfile:index.json", now()),
@@ -146,7 +147,7 @@ fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
     // The specs have them in the same order.
     for ((name, content), file) in secrets.chain(configs).zip(&specs.files) {
         if file.kind == FileKind::Config {
-            content.content = config_text(file)?;
+            take_in(content, stack::content(file)?);
         } else {
             content.content.clear();
             if with_secrets {
@@ -159,13 +160,12 @@ fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
     Ok(kept)
 }
 
-fn config_text(file: &NewFile) -> Outcome<String> {
-    String::from_utf8(stack::content(file)?).map_err(|_| {
-        let path = file.path.as_deref().unwrap_or_default();
-        Exit::failure(format!(
-            "config {path}: it is no text, and a bundle's stack holds texts only: keep it in an image"
-        ))
-    })
+/// Puts a config's bytes into the stack's file, which holds texts only.
+fn take_in(config: &mut compose::Content, bytes: Vec<u8>) {
+    config.content = String::from_utf8(bytes).unwrap_or_else(|binary| {
+        config.labels.0.insert(BASE64_LABEL.into(), "true".into());
+        STANDARD.encode(binary.into_bytes())
+    });
 }
 
 fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn Source + 'a>>> {
@@ -201,7 +201,11 @@ fn login(domain: &str) -> Option<Login> {
 
 fn secret_key(path: &str) -> Outcome<SecretKey> {
     let text = files::read(path, KEY_BYTES_MAX)?;
-    let key = SecretKey::parse(&String::from_utf8_lossy(&text));
+    let mut password = || {
+        let told = swarm::read_secret(&format!("Password of {path}: "));
+        told.map_err(|exit| skep_images::Error::invalid(exit.message))
+    };
+    let key = SecretKey::parse(&String::from_utf8_lossy(&text), &mut password);
     key.map_err(|e| Exit::failure(format!("{path}: {e}")))
 }
 

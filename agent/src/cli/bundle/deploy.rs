@@ -5,11 +5,13 @@
 //! images, and with them the signature that covers the stack too.
 
 use super::passphrase::{self, Secrets};
-use super::{KEYS, keys};
+use super::{BASE64_LABEL, KEYS, keys};
 use crate::cli::command::{Arity, Command, Invocation};
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::http::{Query, Upload, escape};
 use crate::cli::{progress, stack};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde_json::json;
 use skep_control::compose::{self, File, Specs, Stack, Surroundings};
@@ -81,7 +83,13 @@ fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
         }
     }
     let specs = loaded.specs(name);
-    let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
+    let mut specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
+    for spec in specs.files.iter_mut().map(|file| &mut file.spec) {
+        if spec.labels.remove(BASE64_LABEL).is_some() {
+            let bytes = STANDARD.decode(&spec.data);
+            spec.data = bytes.map_err(|e| Exit::failure(format!("config {}: {e}", spec.name)))?;
+        }
+    }
     Ok((loaded.stack, specs))
 }
 
@@ -130,10 +138,11 @@ fn contents(
 /// Sends what the node has not got yet: all of it, or what is left of a try
 /// that was cut off.
 fn send(inv: &Invocation, bundle: &Bundle) -> Outcome {
-    let layers = bundle.layers();
+    let layers = bundle.kept_as();
+    let blobs: Vec<&Digest> = layers.values().collect();
     let missing = inv
         .client
-        .post("/skep/v1/blobs/missing", Some(json!(layers)))?;
+        .post("/skep/v1/blobs/missing", Some(json!(blobs)))?;
     let missing: Vec<&str> = missing
         .elements()
         .iter()
@@ -141,7 +150,8 @@ fn send(inv: &Invocation, bundle: &Bundle) -> Outcome {
         .collect();
     let there: BTreeSet<Digest> = layers
         .into_iter()
-        .filter(|layer| !missing.contains(&layer.to_string().as_str()))
+        .filter(|(_, blob)| !missing.contains(&blob.to_string().as_str()))
+        .map(|(layer, _)| layer)
         .collect();
     let (rest, _) = bundle.without(&there, &begun(inv, &missing)?);
     let quiet = inv.flags.bool("quiet");
