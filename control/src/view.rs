@@ -3,7 +3,7 @@
 //! It decides nothing and changes nothing.
 
 use crate::constraint::{Constraint, Eligibility};
-use crate::gossip::{Body, Gossip, Translated};
+use crate::gossip::{Gossip, Record, Translated};
 use crate::model::*;
 use crate::reach::Reach;
 pub use crate::refusal::{LOCKED, NOT_A_MANAGER};
@@ -133,11 +133,20 @@ impl<'a> View<'a> {
     /// Whether a node is to run a task with an image of that name, as its
     /// service says it.
     pub fn runs_image(&self, node: &NodeId, name: &str) -> bool {
-        let mut live = self.state.assignments_on(node).filter(|of| of.is_live());
-        live.any(|of| {
-            let revision = self.state.revision(&of.service, of.revision);
-            revision.is_some_and(|revision| revision.task.container_spec.image == name)
-        })
+        self.images_on(node).any(|image| image == name)
+    }
+    /// The image of each task that is wanted on a node, as its service names it.
+    pub fn images_on(&self, node: &NodeId) -> impl Iterator<Item = &'a str> {
+        let state = self.state;
+        let live = state.assignments_on(node).filter(|of| of.is_live());
+        let revisions = live.filter_map(|of| state.revision(&of.service, of.revision));
+        revisions.map(|revision| revision.task.container_spec.image.as_str())
+    }
+    /// Whether the operator lets a node have images that no task there runs.
+    pub fn may_prefetch(&self, node: &NodeId) -> bool {
+        let node = self.state.node(node);
+        let label = node.and_then(|node| node.spec.labels.get(PREFETCH_LABEL));
+        label.is_some_and(|value| value == "true")
     }
     /// Whether a service runs the image with that digest, or would go back to it.
     pub fn misses_image(&self, digest: &str) -> bool {
@@ -266,17 +275,20 @@ impl<'a> View<'a> {
     }
 
     /// What every node says of itself, this one included, and whether it is
-    /// there: known on every node, with or without a leader.
-    pub fn said(&self) -> Vec<(&'a NodeId, bool, Body)> {
-        let Some(gossip) = self.gossip else {
-            return Vec::new();
-        };
-        let records = gossip.records();
-        let said = records.map(|(node, record)| {
-            let is_up = gossip.is_up(node) || self.node == Some(node);
-            (node, is_up, record.body())
-        });
-        said.collect()
+    /// there: known on every node, with or without a leader. The records are not
+    /// read: all at once they would take ten times their memory.
+    pub fn said(&self) -> impl Iterator<Item = (&'a NodeId, bool, &'a Record)> + use<'a> {
+        let own = self.node;
+        self.gossip.into_iter().flat_map(move |gossip| {
+            let records = gossip.records();
+            records
+                .map(move |(node, record)| (node, gossip.is_up(node) || own == Some(node), record))
+        })
+    }
+
+    /// The same of one node.
+    pub fn said_by(&self, node: &NodeId) -> Option<&'a Record> {
+        self.gossip?.record(node)
     }
 
     /// Where others see this node that is not where it says to be.

@@ -97,8 +97,7 @@ pub enum Kind {
     /// Both ways, and nothing is said: the other end is asked to begin a
     /// connection for [`frames`](crate::frames), for this one cannot.
     Frames,
-    /// Both ways: a question about an image, then its answer; whoever knows a
-    /// digest may have what it is of. Gives way to all else.
+    /// Both ways: a question about an image, then its answer. Gives way to all else.
     Image,
 }
 

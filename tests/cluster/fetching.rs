@@ -152,6 +152,40 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
     });
 }
 
+#[test]
+fn a_later_bundle_of_compressed_layers_is_small_and_runs_on_all() {
+    let cluster = Cluster::apart(4);
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    cluster.join(2, "worker").ok();
+    let desk = &cluster[3];
+    let path = |name: &str| desk.folder().join(name).display().to_string();
+    // Each to another board, and each on the one before.
+    for (version, board) in (1..).zip(0..3) {
+        make(desk, version, true);
+        let text = format!(
+            "services: {{big: {{image: 'big:{version}', command: sleep 1d, stop_signal: KILL, \
+             deploy: {{mode: global}}}}}}"
+        );
+        fs::write(path("stack.yml"), text).expect("a file can be written");
+        let [base, bundle] = [version - 1, version].map(|of| path(&format!("all.{of}.skep")));
+        let words = [
+            "bundle",
+            "create",
+            &path("stack.yml"),
+            "-o",
+            &bundle,
+            "--base",
+            &base,
+        ];
+        desk.skep(&words[..if version == 1 { 5 } else { 7 }]).ok();
+        let size = fs::metadata(&bundle).expect("it was made").len();
+        assert!(version == 1 || size < 200_000, "{size} bytes for one line");
+        cluster[board].skep(&["bundle", "deploy", &bundle]).ok();
+        (0..3).for_each(|number| runs(&cluster[number], version));
+    }
+}
+
 /// Where the layer grows on a board, as long as it is not whole.
 fn unfinished(board: &Board) -> Option<PathBuf> {
     let entries = fs::read_dir(board.data().join("blobs/partial")).ok()?;
@@ -197,6 +231,21 @@ fn who_was_killed_or_lost_its_power_goes_on_where_it_was() {
     assert_eq!(unfinished(&cluster[1]), None);
 }
 
+/// An image's name with its digest.
+pub(crate) fn pinned(holder: &Board, image: &str) -> String {
+    let format = "{{index .RepoDigests 0}}";
+    let told = holder.docker(&["image", "inspect", "--format", format, image]);
+    told.ok().to_owned()
+}
+
+/// Lets a worker have any image.
+pub(crate) fn let_prefetch(manager: &Board, worker: &Board) {
+    let label = "--label-add=skep.prefetch=true";
+    manager
+        .docker(&["node", "update", label, worker.hostname()])
+        .ok();
+}
+
 #[test]
 fn a_holder_of_wrong_bytes_is_named_and_the_image_is_right() {
     let cluster = Cluster::of(1, 2);
@@ -220,16 +269,8 @@ fn a_holder_of_wrong_bytes_is_named_and_the_image_is_right() {
     let file = files.find(|file| file.exists()).expect("the layer");
     fs::write(&file, vec![7; NOISE]).expect("it can be damaged");
 
-    // By name a worker gets only what it is to run.
-    cluster[2]
-        .docker(&["pull", "big:1"])
-        .refuses("no manager names a node that has it");
-    // The digest is the permit, on workers too.
-    let pinned = |image: &str| {
-        let format = ["--format", "{{index .RepoDigests 0}}", image];
-        let told = cluster[0].docker(&[&["image", "inspect"][..], &format].concat());
-        told.ok().to_owned()
-    };
+    let pinned = |image: &str| pinned(&cluster[0], image);
+    let_prefetch(&cluster[0], &cluster[2]);
     let name = pinned("big:1");
     cluster[2].docker(&["pull", &name]).ok();
     let told = cluster[2].docker(&["run", "--rm", &name, "cat", "/version"]);
@@ -361,18 +402,4 @@ fn an_image_is_there_before_a_task_wants_it() {
     cluster[0].load("web2");
     update("web:2").ok();
     workers_have("web:2");
-}
-
-#[test]
-fn a_worker_that_may_not_command_does_not_say_what_a_name_means() {
-    let mut cluster = Cluster::apart(2);
-    cluster[0].stop_agent();
-    cluster[0].flags(&["--no-worker-requests"]);
-    cluster[0].start_agent();
-    cluster.init();
-    cluster.join(1, "worker").ok();
-    cluster.sees(0, 1, "ready", |node| node.status == "Ready");
-    cluster[1].load("web1");
-    let told = cluster[0].skep(&["image", "prefetch", "web:1"]);
-    told.refuses("--no-worker-requests has no worker asked");
 }

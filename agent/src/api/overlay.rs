@@ -19,11 +19,9 @@ pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
     let endpoints = routes.endpoints.iter();
     let there = endpoints.filter(|of| of.address.network == *id);
     let there: BTreeSet<&NodeId> = there.map(|of| &of.node).collect();
-    let said = view.said();
     let hostname = |node: &NodeId| {
-        let mut said = said.iter().filter(|(of, ..)| *of == node);
-        said.next()
-            .map_or("", |(.., body)| body.description.hostname.as_str())
+        let about = view.said_by(node).map(|record| record.description());
+        about.unwrap_or_default().hostname
     };
     let nodes = routes.nodes.iter();
     nodes

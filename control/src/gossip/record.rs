@@ -320,6 +320,17 @@ impl Record {
         self.part(LISTENERS).and_then(read).unwrap_or_default()
     }
 
+    /// The same of this alone.
+    pub fn description(&self) -> NodeDescription {
+        self.part(DESCRIPTION).and_then(read).unwrap_or_default()
+    }
+
+    /// Whether it names an image by this start of a digest.
+    pub fn holds(&self, start: u64) -> bool {
+        let images = self.part(IMAGES).and_then(read::<Images>);
+        images.is_some_and(|images| images.ids.contains(&start))
+    }
+
     /// The tasks that it names, also those of which this build reads no more.
     pub fn tasks(&self) -> BTreeSet<AssignmentId> {
         let pieces = self.pieces().into_iter();

@@ -449,7 +449,7 @@ pub const START_TIMEOUT_LABEL: &str = "skep.start-timeout";
 pub const RESCHEDULE_LABEL: &str = "skep.reschedule-after";
 
 /// Has a stack's deployment begin with a service's image when all its nodes
-/// have it: `true`.
+/// have it: `true`. On a worker: it may have images that no task of its runs.
 pub const PREFETCH_LABEL: &str = "skep.prefetch";
 
 /// Whether a service with these labels waits for its image to be everywhere.

@@ -115,6 +115,25 @@ impl Store {
         all.collect()
     }
 
+    /// What the images here that have a blob are known by: digests and canonical tags.
+    /// The content of a layer is its image's, too.
+    #[must_use]
+    pub fn names_with(&self, blob: &Digest) -> Vec<String> {
+        let husks = self.inner.blobs.husks.layers_of(blob);
+        let state = lock(&self.inner.state);
+        let records = state.table.records.iter().filter(|(_, record)| {
+            let mut chains = record.variants.iter().flat_map(|variant| &variant.chain);
+            record.blobs.contains(blob) || chains.any(|chain| husks.contains(chain))
+        });
+        let names = records.flat_map(|(target, record)| {
+            let variants = record.variants.iter();
+            let digests = variants.flat_map(|variant| [variant.told(), variant.id]);
+            let digests = digests.chain([*target]).map(|digest| digest.to_string());
+            digests.chain(state.table.names_of(target).cloned())
+        });
+        names.collect()
+    }
+
     /// Of an image, by what its tags point to, the id that [`Store::manifests`] tells
     /// instead.
     #[must_use]
@@ -176,6 +195,15 @@ impl Fetch {
         let mut seen = BTreeSet::new();
         absent.retain(|(digest, _)| seen.insert(*digest));
         Ok(absent)
+    }
+
+    /// Its layers and their contents, once [`Fetch::layers`] has said which lack.
+    #[must_use]
+    pub fn blobs(&self) -> BTreeSet<Digest> {
+        let layers = self.layers.iter();
+        layers
+            .flat_map(|(of, content)| [of.digest, *content])
+            .collect()
     }
 
     /// Bytes that are to come, and those that layers need beside them to become folders.

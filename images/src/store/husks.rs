@@ -55,9 +55,13 @@ impl Husks {
 
     /// What the first of a blob's layers gives that has it.
     fn first_of<T>(&self, blob: &Digest, give: impl Fn(&Digest) -> Option<T>) -> Option<T> {
-        let all = self.all().into_iter();
-        let mut own = all.filter(|(of, _)| of == blob);
-        own.find_map(|(_, chain)| give(&chain))
+        self.layers_of(blob).iter().find_map(give)
+    }
+
+    /// The layers that make a blob again.
+    pub(crate) fn layers_of(&self, blob: &Digest) -> Vec<Digest> {
+        let own = self.all().into_iter().filter(|(of, _)| of == blob);
+        own.map(|(_, chain)| chain).collect()
     }
 
     fn open_of(&self, blob: &Digest, chain: &Digest) -> Option<Blob> {

@@ -209,7 +209,7 @@ fn unreached<B: Backend>(
             kind: Kind::Internal,
             message: format!(
                 "{why}; {absent}; without a registry images come by \"load\" and \
-                 \"bundle deploy\", and to workers by their digest"
+                 \"bundle deploy\""
             ),
         },
         false => refused(why),

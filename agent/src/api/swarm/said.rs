@@ -18,8 +18,8 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let said = call.node.view(|view| {
-        let said = view.said().into_iter();
-        said.map(|(node, is_up, body)| said_json(node, is_up, &body))
+        let said = view.said();
+        said.map(|(node, is_up, record)| said_json(node, is_up, &record.body()))
             .collect::<Vec<Value>>()
     });
     Ok(reply::json(&said.await))

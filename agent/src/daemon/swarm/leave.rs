@@ -60,7 +60,7 @@ impl Swarm {
             return;
         }
         let others = self.0.spine.view(|view| {
-            let said = view.said().into_iter();
+            let said = view.said();
             said.filter(|(node, is_up, _)| *is_up && view.node_id() != Some(*node))
                 .count()
         });

@@ -10,7 +10,7 @@ use crate::error::{Error, Kind, Result};
 use crate::executor::Came;
 use crate::threads::EndsElsewhere;
 use skep_control::engine::Contact;
-use skep_control::model::NodeId;
+use skep_control::model::{NodeId, PREFETCH_LABEL};
 use skep_images::registry::{Step, Transfer};
 use skep_images::{
     Digest, Fetch, PART_BYTES, Partial, Platform, Reference, UNPACKED_MAX, chunks_bytes_max,
@@ -38,7 +38,7 @@ const LIST_BYTES_PER_SECOND: u64 = 2 << 20;
 const LARGE: u64 = 2 << 30;
 
 /// For another node to bring an image: a large one over a slow link.
-const BRINGING: Duration = Duration::from_secs(6 * 3600);
+pub(super) const BRINGING: Duration = Duration::from_secs(6 * 3600);
 
 /// Words on how an image comes that wait to be heard; more are left out.
 const WORDS_MAX: usize = 4;
@@ -207,6 +207,7 @@ impl Swarm {
         if is_here {
             return self.prefetch_image(name).await;
         }
+        let _grant = self.0.images.grant(&to.node, name);
         let question = Question::Bring(name.to_owned());
         let asked = self.ask_one::<String>(to, &question, QUESTION_MAX, BRINGING);
         match asked.await {
@@ -225,8 +226,19 @@ impl Swarm {
                 Wanted::Layer(layer, size) => self.fetch_alone(key, *layer, *size).await,
             };
             let is_absent = |e: &Error| matches!(e.kind, Kind::NotFound | Kind::Unavailable);
-            let is_early = self.0.images.since.elapsed() < SETTLING;
-            if !is_early || !fetched.as_ref().is_err_and(is_absent) || self.is_alone().await {
+            if !fetched.as_ref().is_err_and(is_absent) {
+                return fetched;
+            }
+            if let Wanted::Image(name, _) = wanted
+                && self.is_refused(name).await
+            {
+                return Err(Error::not_found(format!(
+                    "No such image: {name}: other nodes give a worker only what its tasks run; \
+                     send it here with \"skep image prefetch\", or give this node the label \
+                     {PREFETCH_LABEL}=true"
+                )));
+            }
+            if self.0.images.since.elapsed() >= SETTLING || self.is_alone().await {
                 return fetched;
             }
             smol::Timer::after(AGAIN).await;
@@ -259,6 +271,7 @@ impl Swarm {
         let fetch = shared;
         let sources = self.fetch_documents(&fetch, target, &familiar).await?;
         let layers = with(&fetch, Fetch::layers).await?;
+        let _coming = self.0.images.expect(target, name, lock(&fetch).blobs());
         let bytes: u64 = layers.iter().map(|(_, size)| size).sum();
         let says = format!(
             "fetching {familiar}: {:.1} MB in {} layers from other nodes",
@@ -301,10 +314,16 @@ impl Swarm {
         // Dropped after all others.
         let _last = EndsElsewhere::new(shared.clone());
         let fetch = shared;
+        // Without it others still give what a task here runs.
+        let grant = self.ask_grant(layer).await;
         let sought = Sought::new(layer, size);
         let fetched = self.fetch_layer(key, &fetch, &sought, &others).await;
-        fetched.map_err(|error| match error.kind {
-            Kind::Unavailable => Error::not_found(format!(
+        fetched.map_err(|error| match (error.kind, &grant) {
+            (Kind::Unavailable, Err(why)) => Error::not_found(format!(
+                "other nodes give a worker only what its tasks run, and the leader grants no \
+                 more: {why}"
+            )),
+            (Kind::Unavailable, Ok(_)) => Error::not_found(format!(
                 "of {} other nodes none gives it: {error}",
                 others.len()
             )),

@@ -97,15 +97,10 @@ impl Swarm {
     /// who are there.
     pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
         let read = self.0.spine.view(move |view| {
-            let start = digest.start();
-            let said = view.said().into_iter();
-            let holds = said
-                .filter(|(_, is_up, body)| *is_up && body.condition.images.ids.contains(&start));
-            let holds: Vec<NodeId> = holds.map(|(node, ..)| node.clone()).collect();
-            let (named, others) = up(view)
-                .into_iter()
-                .partition(|node: &Contact| holds.contains(&node.node));
-            (named, others)
+            up(view).into_iter().partition(|node: &Contact| {
+                let said = view.said_by(&node.node);
+                said.is_some_and(|record| record.holds(digest.start()))
+            })
         });
         read.await
     }
@@ -216,16 +211,13 @@ fn is_kept_here(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
     let Some(own) = view.node_id() else {
         return false;
     };
-    let said = view.said();
-    let about = said.iter().find(|(node, ..)| *node == own);
-    let platform = about.map(|(.., body)| &body.description.platform);
+    let platform = &view.said_by(own).map(|own| own.description().platform);
     let holders = |what: &Digest| {
         let start = what.start();
-        let holders = said.iter().filter(move |(_, is_up, body)| {
-            let holds = body.condition.images.ids.contains(&start);
-            *is_up && holds && Some(&body.description.platform) == platform
+        let holders = view.said().filter(move |(_, is_up, record)| {
+            *is_up && record.holds(start) && Some(record.description().platform) == *platform
         });
-        holders.map(|(node, ..)| *node)
+        holders.map(|(node, ..)| node)
     };
     if id.is_some() && holders(image).any(|node| node != own) {
         return false;
@@ -242,7 +234,7 @@ pub(super) fn misses(view: View<'_>, image: &Digest) -> Option<bool> {
 
 /// Other nodes that are there.
 pub(super) fn up(view: View<'_>) -> Vec<Contact> {
-    let said = view.said().into_iter();
+    let said = view.said();
     let others = said.filter(|(node, is_up, _)| *is_up && Some(*node) != view.node_id());
     others.filter_map(|(node, ..)| view.contact(node)).collect()
 }

@@ -38,8 +38,13 @@ impl Swarm {
     /// Another node asks about an image.
     pub(in super::super) async fn give_image(self, from: Peer, mut stream: Stream) {
         let answered = async {
-            let question = within(ANSWER, hear(&mut stream, QUESTION_MAX)).await?;
-            self.answer_image(&from, question, &mut stream).await?;
+            let question: Question = within(ANSWER, hear(&mut stream, QUESTION_MAX)).await?;
+            match question.content() {
+                Some(blob) if !self.may_give(&from, blob).await => {
+                    within(ANSWER, withhold(&question, &mut stream)).await?;
+                }
+                _ => self.answer_image(&from, question, &mut stream).await?,
+            }
             stream.close().await
         };
         let answered: io::Result<()> = answered.await;
@@ -93,6 +98,10 @@ impl Swarm {
                 let turn = self.give_turn(&from.node, image, said).await;
                 within(ANSWER, say(stream, &Some(turn))).await
             }
+            Question::Needed { node, names } => {
+                within(ANSWER, say(stream, &self.needed_here(&node, names).await)).await
+            }
+            Question::Deploying(layer) => self.give_grant(&from.node, layer, stream).await,
             Question::Part { layer, wish } => {
                 self.give_part(&from.node, layer, &wish, stream).await
             }
@@ -100,19 +109,14 @@ impl Swarm {
     }
 
     /// A name's image: to managers what this node has, who ask the others
-    /// themselves; to a node that is to run it, from a manager, whatever any
+    /// themselves; to a node that needs it, from a manager, whatever any
     /// node has.
     async fn name_for(&self, from: &Peer, name: String) -> Option<skep_images::Distribution> {
         if from.role == NodeRole::Manager {
             let store = self.0.images.store.clone();
             return crate::threads::unblock(move || store.distribution(&name).ok()).await;
         }
-        let (node, wanted) = (from.node.clone(), name.clone());
-        let runs = self
-            .0
-            .spine
-            .view(move |view| view.runs_image(&node, &wanted));
-        match runs.await {
+        match self.may_name(&from.node, &name).await {
             true => self.find_name(&name).await.ok(),
             false => None,
         }
@@ -122,6 +126,7 @@ impl Swarm {
     /// now and then.
     pub(in super::super::super) fn forget_given(&self) {
         let now = monotonic();
+        lock(&self.0.images.needs).forget(now);
         let mut given = lock(&self.0.images.given);
         given.retain(|_, giving| lock(&giving.asked_at).plus(FORGOTTEN_MS) > now);
     }
@@ -254,5 +259,16 @@ impl Swarm {
         let mut turns = lock(&self.0.images.turns);
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(to.clone()).or_default().clone()
+    }
+}
+
+/// Answers as a node does that has nothing of what is asked for.
+async fn withhold(question: &Question, stream: &mut Stream) -> io::Result<()> {
+    match question {
+        Question::Part { .. } => {
+            let (answer, others) = (Answer::Nothing, Vec::new());
+            say(stream, &Offered { answer, others }).await
+        }
+        _ => say(stream, &None::<()>).await,
     }
 }

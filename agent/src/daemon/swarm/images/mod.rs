@@ -6,17 +6,18 @@
 //!   bring  one image: documents, then its layers; one fetch for all who wait
 //!   take   a layer, in parts, from several nodes at once
 //!   give   answers to others        turn   who asks a registry, where nobody has it
+//!   need   which worker may have which image
 //!   words  what is said, on a stream a question      rate  `--image-rate`
 //! ```
 //!
-//! **Invariants:** a name is told only to managers, and to a node that a manager
-//! wants to run a task with it; the digest it leads to is the permit for the
-//! content. Which part goes where is decided in `skep_control::share`; what came
+//! **Invariants:** a worker is told a name, and given content, only as `need` has it.
+//! Which part goes where is decided in `skep_control::share`; what came
 //! is checked in `skep_images`.
 
 mod bring;
 mod find;
 mod give;
+mod need;
 mod rate;
 mod take;
 mod turn;
@@ -45,6 +46,7 @@ pub(super) struct Images {
     taken: Mutex<BTreeMap<Digest, Arc<take::Taking>>>,
     /// Layers that others take.
     given: Mutex<BTreeMap<Digest, Arc<give::Giving>>>,
+    needs: Mutex<need::Needs>,
     /// Who asks registries, as far as this node leads.
     pulls: Mutex<Pulls>,
     /// Whose turn it is to send to a node.
@@ -63,6 +65,7 @@ impl Images {
             busy: Mutex::default(),
             taken: Mutex::default(),
             given: Mutex::default(),
+            needs: Mutex::default(),
             pulls: Mutex::default(),
             turns: Mutex::default(),
             sent: Rate::new(rate),

@@ -48,6 +48,31 @@ pub(super) enum Question {
     Sample(Digest),
     /// Whether an image came for a task from the registry that this name says.
     Cached { image: Digest, name: String },
+    /// Which of these images, by digest or tag in full, a node may have; only managers
+    /// know.
+    Needed { node: NodeId, names: Vec<String> },
+    /// A worker deploys a bundle that builds on this layer. The answer is whether others
+    /// may give it; they may until the stream ends.
+    Deploying(Digest),
+}
+
+impl Question {
+    /// The blob whose bytes, or something of them, are the answer.
+    pub(super) fn content(&self) -> Option<Digest> {
+        match self {
+            Self::Document(blob)
+            | Self::Chunks(blob)
+            | Self::Sample(blob)
+            | Self::Part { layer: blob, .. } => Some(*blob),
+            Self::Name(_)
+            | Self::Bring(_)
+            | Self::Missed(_)
+            | Self::Pull { .. }
+            | Self::Cached { .. }
+            | Self::Needed { .. }
+            | Self::Deploying(_) => None,
+        }
+    }
 }
 
 /// What a node has to give of a layer.

@@ -1,0 +1,101 @@
+//! A certificate comes of age while its agent runs, and nothing else happens.
+
+use crate::crossing::has_new_root;
+use skep_tests::{Board, Cluster, run, within};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// Seconds that a certificate holds here. No swarm issues one for less than an hour.
+const LIFE: u64 = 60;
+
+/// With an authority's key and a life: signs the certificate on its input anew, for so
+/// many seconds from now, and prints it. Without: prints when that one was signed, and
+/// when it ends. Certificates begin an hour before they are signed.
+const CERTIFICATE: &str = r#"
+import calendar, datetime as d, sys
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization as s
+old, hour = x509.load_pem_x509_certificate(sys.argv[1].encode()), d.timedelta(hours=1)
+if len(sys.argv) == 2:
+    for time in old.not_valid_before + hour, old.not_valid_after:
+        print(calendar.timegm(time.timetuple()))
+    sys.exit()
+now, life = d.datetime.utcnow(), d.timedelta(seconds=int(sys.argv[3]))
+new = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1,
+                              now - hour, now + life, list(old.extensions))
+key = s.load_pem_private_key(open(sys.argv[2], "rb").read(), None)
+print(new.sign(key, hashes.SHA256()).public_bytes(s.Encoding.PEM).decode())
+"#;
+
+fn certificate(board: &Board, words: &[&str]) -> String {
+    let member = board.read_record("member");
+    let chain = member["chain_pem"].as_str().expect("it has a certificate");
+    let mut python = Command::new("/usr/bin/python3");
+    let told = run(python.args(["-c", CERTIFICATE, chain]).args(words));
+    told.ok().to_owned()
+}
+
+/// When a board's certificate was signed and when it ends, in seconds since 1970.
+fn validity(board: &Board) -> (u64, u64) {
+    let told = certificate(board, &[]);
+    let mut times = told.lines().map(|time| time.parse().expect("seconds"));
+    times.next().zip(times.next()).expect("both are told")
+}
+
+/// Gives a board a certificate for [`LIFE`] of the authority in `office`.
+fn shorten(board: &mut Board, office: &Path) {
+    board.stop_agent();
+    let key = office.join("ca.key").display().to_string();
+    let own = certificate(board, &[&key, &LIFE.to_string()]);
+    let issuer = fs::read_to_string(office.join("ca.pem")).expect("it was made");
+    let mut member = board.read_record("member");
+    member["chain_pem"] = format!("{own}\n{issuer}").into();
+    board.write_record("member", &member);
+    board.start_agent();
+}
+
+#[test]
+fn certificates_are_renewed_after_half_of_their_life_and_before_its_end() {
+    let mut cluster = Cluster::of(2, 1);
+    let office = cluster[0].folder();
+    let make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900 \
+                -keyout ca.key -out ca.pem -subj /CN=office";
+    run(Command::new("sh").args(["-c", make]).current_dir(&office)).ok();
+    let [root, key] = ["ca.pem", "ca.key"].map(|name| office.join(name).display().to_string());
+    let rotate = [
+        "swarm",
+        "ca",
+        "--rotate",
+        "-q",
+        "--ca-cert",
+        &root,
+        "--ca-key",
+        &key,
+    ];
+    cluster[0].docker(&rotate).ok();
+    has_new_root(&cluster, &[0, 1, 2]);
+    cluster.load("busybox");
+    cluster.sleepers(0, "s", 3);
+    cluster.settled(0, "s", 3, &[]);
+
+    // The leader issues its own; the other manager and the worker ask for theirs.
+    let short = [0, 1, 2].map(|number| {
+        shorten(&mut cluster[number], &office);
+        validity(&cluster[number])
+    });
+    for (number, (signed, end)) in short.into_iter().enumerate() {
+        assert_eq!(end - signed, LIFE);
+        let patience = Duration::from_secs(2 * LIFE);
+        let (renewed, next_end) = within(patience, "it has another certificate", || {
+            std::thread::sleep(Duration::from_secs(1));
+            Some(validity(&cluster[number])).filter(|(_, next_end)| *next_end != end)
+        });
+        let age = renewed - signed;
+        assert!((LIFE / 2..LIFE).contains(&age), "n{number}: at {age} s");
+        assert_eq!(next_end - renewed, 90 * 24 * 3600);
+    }
+    cluster.writes(2, "s", "renewed");
+    cluster.settled(2, "s", 3, &[]);
+}
