@@ -173,12 +173,12 @@ fn change(report: &mut Report) {
         "mkdir tree && \"$0/cross/debian\" \"$(dpkg --print-architecture)\" {PACKAGES} >tree.tar \
          && tar -C tree -xf tree.tar --exclude='./dev/*' && rm tree.tar"
     ));
-    let bundles = [path("1.skep"), path("2.skep")];
-    let [(whole, one), (changed, both)] = [1, 2].map(|version| {
+    // A version, and its bundle: every other one builds on the one before.
+    let make = |version: usize, tar: &str| {
         let (image, stack) = (format!("large:{version}"), path("stack.yml"));
         sh(&format!(
             "echo version {version} >tree/etc/issue \
-             && tar -C tree --sort=name --mtime=@0 -cf large.tar ."
+             && tar -C tree --sort=name --mtime=@0 {tar} large.tar ."
         ));
         say(
             holder,
@@ -187,23 +187,26 @@ fn change(report: &mut Report) {
         );
         let text = format!("services: {{large: {{image: '{image}'}}}}");
         fs::write(&stack, text).expect("a file can be written");
-        let words = ["bundle", "create", &stack, "-o", &bundles[version - 1]];
-        let base = ["--base", &bundles[0]];
-        let more = if version > 1 { &base[..] } else { &[] };
-        say(holder, Client::Skep, &[&words[..], more].concat());
+        let [base, bundle] = [version - 1, version].map(|of| path(&format!("{of}.skep")));
+        let words = ["bundle", "create", &stack, "-o", &bundle, "--base", &base];
+        let count = if version.is_multiple_of(2) { 7 } else { 5 };
+        say(holder, Client::Skep, &words[..count]);
+        (image, fs::metadata(bundle).map_or(0, |about| about.len()))
+    };
+    let [(whole, bundle, one), (changed, next, both)] = [1, 2].map(|version| {
+        let (image, bundle) = make(version, "-cf");
         let before = holder.sent_bytes();
         say(holder, Client::Skep, &["image", "prefetch", &image]);
-        (
-            holder.sent_bytes() - before,
-            [holder, &cluster[1]].map(stored),
-        )
+        let sent = holder.sent_bytes() - before;
+        (sent, bundle, [holder, &cluster[1]].map(stored))
     });
-    let [bundle, next] = bundles.map(|path| fs::metadata(path).map_or(0, |about| about.len()));
     let what = "one line changed, sent to a node, to without chunks";
     megabytes(report, what, changed, whole);
     let what = "the same as a bundle with --base, to one without";
     megabytes(report, what, next, bundle);
-    let what = "the same on the card, to the first version";
+    let [bundle, next] = [3, 4].map(|version| make(version, "-czf").1);
+    megabytes(report, "the same of a compressed layer", next, bundle);
+    let what = "one line changed, on the card, to the first version";
     megabytes(report, what, both[0] - one[0], one[0]);
     let what = "the same with --image-share-all";
     megabytes(report, what, both[1] - one[1], one[1]);

@@ -39,6 +39,7 @@ mod paths;
 mod peer;
 mod peers;
 mod program;
+mod records;
 mod task;
 mod wait;
 

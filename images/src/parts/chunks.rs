@@ -1,6 +1,7 @@
 //! What a blob is made of: chunks that end where their content says so, and are
 //! thus found again behind something that was put in or taken out.
 
+use super::sample::Sample;
 use crate::{
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -76,12 +77,12 @@ pub(super) struct Chunk {
 }
 
 /// A blob's chunks, in order and without a gap.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Chunks(Vec<Chunk>);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Chunks(Vec<Chunk>);
 
 impl Chunks {
-    /// Cuts a blob, and compares its content with its digest.
-    pub(super) fn of(digest: &Digest, blob: impl Read) -> Result<Self> {
+    /// Cuts a blob; gives its digest, too.
+    pub(crate) fn cut(blob: impl Read) -> io::Result<(Digest, Self)> {
         let mut bytes = HashingReader::new(blob);
         let mut chunks = Vec::new();
         for chunk in cut(&mut bytes) {
@@ -92,9 +93,14 @@ impl Chunks {
                 length: u32::try_from(chunk.length).unwrap_or(u32::MAX),
             });
         }
-        match bytes.finish().0 {
-            found if found == *digest => Ok(Self(chunks)),
-            found => Err(Error::internal(format!(
+        Ok((bytes.finish().0, Self(chunks)))
+    }
+
+    /// The same of a blob that is to have that digest.
+    pub(super) fn of(digest: &Digest, blob: impl Read) -> Result<Self> {
+        match Self::cut(blob)? {
+            (found, chunks) if found == *digest => Ok(chunks),
+            (found, _) => Err(Error::internal(format!(
                 "blob {digest} is damaged on disk, its content has the digest {found}: load its \
                  image again"
             ))),
@@ -102,7 +108,7 @@ impl Chunks {
     }
 
     /// Reads a list that somebody else made.
-    pub(super) fn read(list: &[u8], size: u64) -> Result<Self> {
+    pub(crate) fn read(list: &[u8], size: u64) -> Result<Self> {
         let mut chunks = Vec::with_capacity(list.len() / ENTRY_BYTES);
         let mut at = 0_u64;
         for entry in list.chunks(ENTRY_BYTES) {
@@ -125,13 +131,18 @@ impl Chunks {
         }
     }
 
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let entries = self.0.iter();
         let bytes = entries.flat_map(|chunk| {
             let length = chunk.length.to_be_bytes();
             chunk.name.into_iter().chain(length)
         });
         bytes.collect()
+    }
+
+    /// By which others are found that have much of them.
+    pub(crate) fn sample(&self) -> Sample {
+        Sample::of(&self.0)
     }
 
     pub(super) fn all(&self) -> &[Chunk] {

@@ -29,6 +29,8 @@ const NESTING_MAX: usize = 4;
 pub const UNPACKED_MAX: u64 = 4;
 /// Other layers that one is compared with: each is read as a whole.
 const SIMILAR_MAX: usize = 3;
+/// Bytes of a layer that is there sooner than the lists of all others are read.
+const SOUGHT_BYTES_MIN: u64 = 64 << 10;
 
 /// An image that is coming. What it has brought stays only when it ends well,
 /// but for layers, which are there for another try.
@@ -40,8 +42,8 @@ pub struct Fetch {
     platform: Platform,
     /// The image's, each with the digest of what was packed in it.
     layers: Vec<(Descriptor, Digest)>,
-    /// Those that have come, each with some of its chunks.
-    came: Vec<(Digest, Sample)>,
+    /// Those that have come, each with its chunks.
+    came: Vec<(Digest, Chunks)>,
 }
 
 impl Store {
@@ -284,32 +286,39 @@ impl Fetch {
         let partial = Arc::new(partial);
         // First, as what nobody is bringing may be pruned.
         self.inner.partials.insert(&partial);
-        if partial.lacking().is_empty() {
-            return Ok(partial);
-        }
-        let mut others = self.alike(&mut partial.sample());
-        // What is packed differs from the first change on.
-        let plain = self.layers.iter().find(|(_, content)| *content == layer);
-        let similar = plain.map(|(link, _)| self.similar(link));
-        others.extend(similar.into_iter().flatten());
-        let mut seen = BTreeSet::new();
-        others.retain(|other| seen.insert(*other));
-        for other in others.iter().take(SIMILAR_MAX) {
-            let lack = size.saturating_sub(partial.kept_bytes());
-            if lack < size / LARGER_MAX as u64 {
-                break;
-            }
-            // What it does not give comes from elsewhere.
-            if let Err(error) = self.reuse(other, &partial) {
-                log::warn!("layer {other}: {error}");
-            }
+        if size > SOUGHT_BYTES_MIN && !partial.lacking().is_empty() {
+            self.reuse(&partial, size);
         }
         Ok(partial)
     }
 
-    fn reuse(&self, old: &Digest, partial: &Partial) -> Result<()> {
-        let old = self.inner.blobs.reader(old)?;
-        partial.reuse(Decoder::new(old, self.inner.limits)?)
+    /// Takes every chunk of a layer that some other one here has. What these do not
+    /// give comes from elsewhere.
+    fn reuse(&self, partial: &Partial, size: u64) {
+        let blobs = &self.inner.blobs;
+        let warn = |other: &Digest, taken: Result<()>| {
+            if let Err(error) = taken {
+                log::warn!("layer {other}: {error}");
+            }
+        };
+        let (mut sought, mut listed) = (partial.seek(), BTreeSet::new());
+        for (other, chunks) in blobs.husks.listed().chain(self.came.iter().cloned()) {
+            warn(&other, sought.take_listed(&chunks, || blobs.reader(&other)));
+            listed.insert(other);
+        }
+        // What is packed differs from the first change on.
+        let mut layers = self.layers.iter();
+        let plain = layers.find(|(_, content)| *content == partial.digest());
+        let similar = plain.map(|(link, _)| self.similar(link));
+        for (other, content) in similar.into_iter().flatten() {
+            // Older agents kept no lists, and another platform's layer has no husk.
+            let lack = size.saturating_sub(partial.kept_bytes());
+            if !listed.contains(&content) && lack >= size / LARGER_MAX as u64 {
+                let read = blobs.reader(&other);
+                let read = read.and_then(|blob| Ok(Decoder::new(blob, self.inner.limits)?));
+                warn(&other, read.and_then(|plain| sought.take_cut(plain)));
+            }
+        }
     }
 
     /// Throws away what came of blobs that are not needed any more, but for what
@@ -341,7 +350,7 @@ impl Fetch {
         let digest = layer.digest();
         self.inner.commit(|table, _| table.arrived.insert(digest))?;
         let _ = std::fs::remove_file(list_path(layer.path()));
-        self.came.push((digest, layer.sample()));
+        self.came.push((digest, layer.chunks().clone()));
         Ok(true)
     }
 
@@ -454,14 +463,16 @@ impl Fetch {
     /// Layers that have much of what a sample is of: this image's, as a `chmod` of some
     /// files packs them anew, and any other's. What none of them has stays in it.
     fn alike(&self, sample: &mut Sample) -> Vec<Digest> {
-        let others = self.inner.blobs.husks.alike(sample);
+        let mut others = self.inner.blobs.husks.alike(sample);
+        let came = self.came.iter();
+        others.extend(came.map(|(blob, chunks)| (*blob, chunks.sample())));
         // Layers that older agents unpacked have no sample, and may have all of it.
-        sample.choose(others.iter().chain(&self.came), SIMILAR_MAX - 1)
+        sample.choose(others.iter(), SIMILAR_MAX - 1)
     }
 
-    /// Layers of images in the same repository, those of about the same size first: of
-    /// some no sample is here.
-    fn similar(&self, layer: &Descriptor) -> Vec<Digest> {
+    /// Layers of images in the same repository, those of about the same size first,
+    /// each with the digest of its content.
+    fn similar(&self, layer: &Descriptor) -> Vec<(Digest, Digest)> {
         let Some(name) = &self.name else {
             return Vec::new();
         };
@@ -475,15 +486,23 @@ impl Fetch {
             let variants = records.flat_map(|record| &record.variants);
             variants.cloned().collect()
         };
-        let layers = variants.iter().flat_map(|of| self.inner.layers_of(of));
-        let others = layers.filter(|(told, _)| told.digest != layer.digest);
+        let layers = variants.iter().flat_map(|of| {
+            let config = self.inner.blobs.document(&of.id);
+            let config = config.and_then(|text| ImageConfig::parse(&text));
+            let contents = config.map(|config| config.rootfs.diff_ids);
+            let layers = self.inner.layers_of(of).into_iter();
+            layers.zip(contents.unwrap_or_default())
+        });
+        let others = layers.filter(|((told, _), _)| told.digest != layer.digest);
         // Their manifests' words, as how much a layer packs down to is in both.
-        let sizes = others.map(|(told, kept)| (told.size.abs_diff(layer.size), kept.digest));
-        let mut layers: Vec<(u64, Digest)> = sizes.collect();
+        let sizes = others.map(|((told, kept), content)| {
+            (told.size.abs_diff(layer.size), (kept.digest, content))
+        });
+        let mut layers: Vec<_> = sizes.collect();
         layers.sort_unstable();
         layers.dedup();
-        let layers = layers.into_iter().map(|(_, digest)| digest);
-        let here = layers.filter(|digest| self.inner.blobs.size(digest).is_some());
+        let layers = layers.into_iter().map(|(_, digests)| digests);
+        let here = layers.filter(|(digest, _)| self.inner.blobs.size(digest).is_some());
         here.take(SIMILAR_MAX).collect()
     }
 }

@@ -5,7 +5,7 @@
 //! Chunks  what a layer is made of: pieces that end where its content says so
 //! Partial a layer that is coming: chunks are kept once they are right
 //! Offer   what is here of a layer, whole or not, for whoever wants it
-//! Sample  some of a layer's chunks, by which others like it are found
+//! Sample  some of a layer's chunks, which tell whether its content is worth asking for
 //! ```
 //!
 //! **Invariants:** a chunk is compared with its layer's list before it is kept,
@@ -19,8 +19,8 @@ mod fetch;
 mod partial;
 mod sample;
 
-pub(crate) use chunks::cut;
 pub use chunks::{CHUNK_BYTES_MAX, PART_BYTES, chunks_bytes_max, listed_bytes};
+pub(crate) use chunks::{Chunks, cut};
 pub use fetch::{Fetch, UNPACKED_MAX};
 pub(crate) use partial::Partials;
 pub use partial::{Offer, Partial};

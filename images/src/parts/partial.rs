@@ -7,10 +7,7 @@
 //! blobs/partial/HEX.chunks  its list
 //! ```
 
-use super::{
-    chunks::{Chunk, Chunks, Name, PART_BYTES, cut, name, parts_of},
-    sample::Sample,
-};
+use super::chunks::{Chunk, Chunks, Name, PART_BYTES, cut, name, parts_of};
 use crate::{
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -172,35 +169,19 @@ impl Partial {
         Ok(bytes.is_empty())
     }
 
-    /// By which others are found that have much of it.
-    pub(super) fn sample(&self) -> Sample {
-        Sample::of_chunks(self.chunks.all())
+    pub(super) fn chunks(&self) -> &Chunks {
+        &self.chunks
     }
 
-    /// Takes what another blob has of it.
-    pub(super) fn reuse(&self, other: impl Read) -> Result<()> {
-        let mut absent: Vec<(Name, usize)> = {
-            let has = lock(&self.has);
-            let chunks = self.chunks.all().iter().zip(&*has).enumerate();
-            chunks
-                .filter(|(number, (_, has))| !**has && !self.repeats.contains(number))
-                .map(|(number, (chunk, _))| (chunk.name, number))
-                .collect()
-        };
-        absent.sort_unstable();
-        for piece in cut(other) {
-            let piece = piece.map_err(io::Error::from)?;
-            let name = name(&piece.data);
-            let first = absent.partition_point(|(other, _)| *other < name);
-            let same = absent.get(first..).unwrap_or_default().iter();
-            for (_, number) in same.take_while(|(other, _)| *other == name) {
-                let chunk = self.chunks.all().get(*number);
-                if chunk.is_some_and(|of| of.length as usize == piece.length) {
-                    self.put(*number, &piece.data)?;
-                }
-            }
+    /// What lacks now, to be looked for in other blobs.
+    pub(super) fn seek(&self) -> Sought<'_> {
+        let parts = 0..parts_of(self.size);
+        let absent = parts.flat_map(|part| self.absent(part));
+        let absent = absent.map(|(number, chunk)| ((chunk.name, chunk.length as usize), number));
+        Sought {
+            partial: self,
+            absent: absent.collect(),
         }
-        Ok(())
     }
 
     fn absent(&self, part: u32) -> Vec<(usize, Chunk)> {
@@ -256,6 +237,53 @@ impl Partial {
 
     pub(super) fn digest(&self) -> Digest {
         self.digest
+    }
+}
+
+/// The chunks that lack of a layer.
+pub(super) struct Sought<'a> {
+    partial: &'a Partial,
+    /// Their numbers, by name and length.
+    absent: BTreeMap<(Name, usize), usize>,
+}
+
+impl Sought<'_> {
+    /// Takes what a blob with these chunks has of them, and reads no more of it.
+    pub(super) fn take_listed(
+        &mut self,
+        chunks: &Chunks,
+        open: impl FnOnce() -> Result<Blob>,
+    ) -> Result<()> {
+        let key = |chunk: &Chunk| (chunk.name, chunk.length as usize);
+        if !chunks
+            .all()
+            .iter()
+            .any(|chunk| self.absent.contains_key(&key(chunk)))
+        {
+            return Ok(());
+        }
+        let (blob, mut bytes) = (open()?, Vec::new());
+        for chunk in chunks.all() {
+            if self.absent.contains_key(&key(chunk)) {
+                bytes.resize(chunk.length as usize, 0);
+                blob.read_exact_at(&mut bytes, chunk.at)?;
+                self.take(&bytes)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes what a blob has of them, all of which is read.
+    pub(super) fn take_cut(&mut self, blob: impl Read) -> Result<()> {
+        cut(blob).try_for_each(|piece| self.take(&piece.map_err(io::Error::from)?.data))
+    }
+
+    /// By what the bytes are, not by what they were: the card may have spoilt them.
+    fn take(&mut self, bytes: &[u8]) -> Result<()> {
+        match self.absent.remove(&(name(bytes), bytes.len())) {
+            Some(number) => self.partial.put(number, bytes),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,12 +1,9 @@
 //! Some of a layer's chunks, by which others are found that have much in common with
 //! it, whatever their images are called. Lengths say which: the rest needs no names.
 
-use super::chunks::{CHUNK_BYTES, Chunk, Name, cut, name};
+use super::chunks::{CHUNK_BYTES, Chunk, Name};
 use crate::digest::Digest;
-use std::{
-    collections::BTreeSet,
-    io::{self, Read},
-};
+use std::collections::BTreeSet;
 
 /// One of so many chunks is in a sample.
 const ONE_OF: usize = 16;
@@ -20,20 +17,8 @@ pub(super) const LARGER_MAX: usize = 8;
 pub(crate) struct Sample(BTreeSet<Name>);
 
 impl Sample {
-    /// Of a blob, all of which is read.
-    pub(crate) fn of(blob: impl Read) -> io::Result<Self> {
-        let mut names = BTreeSet::new();
-        for chunk in cut(blob) {
-            let chunk = chunk.map_err(io::Error::from)?;
-            if is_in(chunk.length) {
-                names.insert(name(&chunk.data));
-            }
-        }
-        Ok(Self(names))
-    }
-
-    /// Of a blob whose chunks are known.
-    pub(super) fn of_chunks(chunks: &[Chunk]) -> Self {
+    /// Of a blob with these chunks.
+    pub(super) fn of(chunks: &[Chunk]) -> Self {
         let own = chunks.iter().filter(|chunk| is_in(chunk.length as usize));
         Self(own.map(|chunk| chunk.name).collect())
     }

@@ -15,7 +15,7 @@
 use crate::{
     digest::Digest,
     error::Result,
-    parts::Sample,
+    parts::{Chunks, Sample},
     store::{blob::Blob, blobs::at, lock},
     unpack::husk::{Draft, Husk},
 };
@@ -78,6 +78,14 @@ impl Husks {
     pub(crate) fn sample(&self, blob: &Digest) -> Option<Sample> {
         let husk = self.first_of(blob, |chain| self.husk(blob, chain));
         husk.map(|husk| husk.sample())
+    }
+
+    /// Every blob that a layer makes again with all its chunks, each read in its turn.
+    pub(crate) fn listed(&self) -> impl Iterator<Item = (Digest, Chunks)> {
+        // Where a blob became several folders, any will do.
+        let all: BTreeMap<Digest, Digest> = self.all().into_iter().collect();
+        let all = all.into_iter();
+        all.filter_map(|(blob, chain)| Some((blob, self.husk(&blob, &chain)?.chunks()?)))
     }
 
     /// Blobs that have much in common with another one, each with its own sample.

@@ -127,6 +127,36 @@ fn an_image_comes_in_parts_and_what_was_kept_is_not_taken_again() {
 }
 
 #[test]
+fn no_chunk_comes_that_any_layer_here_has() {
+    const FILE: usize = 400_000;
+    let here = node();
+    // Each of many other images has a little of it, and much else.
+    let mut files = Tar::new();
+    for seed in 0..8 {
+        let other = Tar::new().file("own", noise(100 + seed, 3 * FILE));
+        let other = other.file("shared", noise(seed, FILE)).done();
+        load(&here.1, &layout(&format!("other{seed}:1"), &[other]).tar()).unwrap();
+        files = files.file(&format!("file{seed}"), noise(seed, FILE));
+    }
+    // What the card has spoilt of one is not taken.
+    let spoilt = here.1.resolve("other0:1", None).unwrap();
+    let spoilt = here.1.layer_folders(&spoilt)[0].join("shared");
+    fs::write(spoilt, noise(99, FILE)).unwrap();
+    let (there, target) = holder("web:1", files.done());
+    let mut fetch = begin(&here.1, &there.1, "web:1", target);
+    let (layer, size) = fetch.layers().unwrap()[0];
+    let list = there.1.chunks(&layer).unwrap();
+    let partial = fetch.open(layer, size, &list).unwrap();
+    let parts = partial.lacking().into_iter();
+    let sent: usize = parts
+        .map(|part| take(&there.1, &layer, &partial, part))
+        .sum();
+    assert!(fetch.close(&partial).unwrap());
+    // That file, and the chunks in which two files meet.
+    assert!((FILE..2 * FILE).contains(&sent), "{sent} bytes of {size}");
+}
+
+#[test]
 fn what_is_in_a_layer_twice_comes_once() {
     const FILE: usize = 1_500_000;
     let files = Tar::new().file("one", noise(1, FILE));

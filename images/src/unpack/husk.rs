@@ -6,13 +6,14 @@
 //! blocks, each packed by itself; in them pieces in the tar's order:
 //!   0  u32 length, bytes             of the tar itself
 //!   1  u64 length, u16 length, path  a file, whose content comes here
-//! names of some of the tar's chunks, if it has many
+//! the list of the tar's chunks
+//! names of some of them, if it has many
 //! for each block: u64 where it begins in the tar, u64 where in this file
 //! u64 bytes of the tar, u64 where that list begins
 //! ```
 //!
-//! Numbers are big-endian. In the list the names are a block that begins where the tar
-//! ends: older agents never come to it, and their husks have none.
+//! Numbers are big-endian. Chunks and names are each a block that begins where the tar
+//! ends: older agents never come to them, and their husks lack the first or both.
 //!
 //! A husk gets its place when it has given all of the tar once: some name a file twice,
 //! and then contents are nowhere. Whether a file still has its content later, only a
@@ -20,9 +21,9 @@
 
 use crate::{
     compression::invalid,
-    digest::{Digest, HashingReader},
+    digest::Digest,
     error::Result,
-    parts::Sample,
+    parts::{Chunks, Sample},
     store::lock,
     unpack::root::{Root, clean},
 };
@@ -109,16 +110,18 @@ impl Draft {
         self.end_block()?;
         let end = self.file.stream_position()?;
         self.end_list()?;
-        let (digest, sample) = Husk::open(&self.path, folder)?.read_all()?;
+        let husk = &Husk::open(&self.path, folder)?;
+        let (digest, chunks) = Chunks::cut(Tar { husk, at: 0 })?;
         if digest != *tar {
             return Err(changed().into());
         }
-        if !sample.is_small() {
-            self.file.seek(SeekFrom::Start(end))?;
-            self.file.write_all(&sample.to_bytes())?;
-            self.blocks.push((self.size, end));
-            self.end_list()?;
+        let sample = Some(chunks.sample()).filter(|sample| !sample.is_small());
+        self.file.seek(SeekFrom::Start(end))?;
+        for bytes in [chunks.to_bytes(), sample.unwrap_or_default().to_bytes()] {
+            self.blocks.push((self.size, self.file.stream_position()?));
+            self.file.write_all(&bytes)?;
         }
+        self.end_list()?;
         Ok(fs::rename(&self.path, to)?)
     }
 
@@ -243,11 +246,13 @@ impl Husk {
         sample.unwrap_or_default()
     }
 
-    /// The tar's digest, and some of its chunks.
-    fn read_all(&self) -> io::Result<(Digest, Sample)> {
-        let mut bytes = HashingReader::new(Tar { husk: self, at: 0 });
-        let sample = Sample::of(&mut bytes)?;
-        Ok((bytes.finish().0, sample))
+    /// All of them; `None`: an older agent wrote it.
+    pub(crate) fn chunks(&self) -> Option<Chunks> {
+        let [(at, from), (_, end)] = *self.blocks.last_chunk()?;
+        let length = end
+            .checked_sub(from)
+            .filter(|_| at == self.size && end <= self.end)?;
+        Chunks::read(&read(&self.file, from, length).ok()?, self.size).ok()
     }
 
     /// Reads the tar from a byte on; fewer bytes than were asked for are its end.
