@@ -44,7 +44,7 @@ pub use error::{Error, Kind, Result};
 pub use manifest::Descriptor;
 pub use parts::{
     CHUNK_BYTES_MAX, Fetch, Offer, PART_BYTES, Partial, UNPACKED_MAX, chunks_bytes_max,
-    listed_bytes,
+    listed_bytes, named_in, unpacked,
 };
 pub use platform::Platform;
 pub use reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};

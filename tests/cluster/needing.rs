@@ -2,8 +2,9 @@
 //! digest. It always asks; who holds the image refuses.
 
 use crate::fetching::{let_prefetch, pinned};
-use skep_tests::{Board, Cluster, until};
+use skep_tests::{Board, Cluster, run, sample, until};
 use std::fs;
+use std::process::Command;
 
 const REFUSED: &str = "other nodes give a worker only what its tasks run";
 
@@ -74,6 +75,46 @@ fn workers_give_each_other_what_a_manager_says_they_need() {
     until("it comes", || {
         (cluster[3].docker(&["pull", &web]).code == 0).then_some(())
     });
+}
+
+#[test]
+fn a_variant_comes_from_who_has_it_under_another_digest() {
+    let cluster = swarm(2, &[]);
+    let desk = cluster[0].folder();
+    let path = |name: &str| desk.join(name).display().to_string();
+    fs::write(path("stack.yml"), "services: {idle: {image: busybox}}").expect("it can be written");
+    // The same for another platform, and an index of both.
+    let script = r#"
+        skopeo copy -q "docker-archive:$0:busybox:latest" oci:own:busybox:latest
+        cp -a own other
+        umoci config --image other:busybox:latest --architecture s390x"#;
+    let mut make = Command::new("sh");
+    run(make
+        .args(["-ec", script])
+        .arg(sample("busybox"))
+        .current_dir(&desk))
+    .ok();
+    let [own, other] = ["own", "other"].map(|name| format!("--from=oci-layout:{}", path(name)));
+    let words = [
+        "bundle",
+        "create",
+        &path("stack.yml"),
+        "-o",
+        &path("both.skep"),
+        &own,
+        &other,
+    ];
+    cluster[0].skep(&words).ok();
+    // The manager has the index without this platform's variant, a worker only that.
+    let script = r#"
+        mkdir both && tar -C both -xf both.skep
+        rm "both/blobs/sha256/$(jq -r '.manifests[0].digest[7:]' own/index.json)""#;
+    run(Command::new("sh").args(["-ec", script]).current_dir(&desk)).ok();
+    cluster[0].skep(&["load", "-i", &path("both")]).ok();
+    cluster[1].skep(&["load", "-i", &path("own")]).ok();
+    let index = pinned(&cluster[0], "busybox");
+    assert_ne!(index, pinned(&cluster[1], "busybox"));
+    run_on(&cluster, 2, &index, &["--no-resolve-image"]);
 }
 
 #[test]

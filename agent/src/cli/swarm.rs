@@ -426,6 +426,11 @@ fn unlock(inv: &Invocation) -> Outcome {
 
 /// A line from standard input, not shown when typed.
 pub(super) fn read_secret(prompt: &str) -> Outcome<String> {
+    Ok(read_password(prompt)?.trim().to_owned())
+}
+
+/// The same with the blanks at its ends.
+pub(super) fn read_password(prompt: &str) -> Outcome<String> {
     let stdin = io::stdin();
     let before = rustix::termios::tcgetattr(&stdin).ok();
     if let Some(before) = &before {
@@ -443,7 +448,7 @@ pub(super) fn read_secret(prompt: &str) -> Outcome<String> {
         exit::print_line("")?;
     }
     read?;
-    Ok(line.trim().to_owned())
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 fn ca(inv: &Invocation) -> Outcome {

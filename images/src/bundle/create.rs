@@ -3,9 +3,9 @@
 
 use super::{
     BASE_ANNOTATION, BASE_LAYERS_ANNOTATION, BASE_PACKED_ANNOTATION, BLOB_FOLDER, Bundle,
-    DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE, SIGNATURE_FILE, STACK_TYPE,
-    SecretKey, Source, UNCOMPRESSED_ANNOTATION,
-    difference::Pieces,
+    CONTENTS_ANNOTATION, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE,
+    SIGNATURE_FILE, STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
+    difference::{Difference, Pieces},
     source::document,
     variant::{Layer, Variant},
 };
@@ -254,14 +254,36 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Of layers that have much of what the base brought, by their contents' digests.
+    fn differences(&self) -> Result<BTreeMap<Digest, Difference>> {
+        let mut differences = BTreeMap::new();
+        let Some(base) = self.recipe.base.filter(|_| !self.layers.is_empty()) else {
+            return Ok(differences);
+        };
+        let pieces = pieces(base, self.recipe, &self.known)?;
+        for layer in &self.layers {
+            if let Some(content) = layer.content.filter(|_| !pieces.is_empty()) {
+                let compare = || pieces.compare(&content, plain(layer.open(self.recipe.sources)?)?);
+                let within = |e: Error| e.within(format_args!("layer {}", layer.link.digest));
+                differences.insert(content, compare().map_err(within)?);
+            }
+        }
+        differences.retain(|_, difference| difference.is_worth_it());
+        Ok(differences)
+    }
+
     fn write(self, to: &mut dyn Write, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
+        let differences = self.differences()?;
         let mut annotations = BTreeMap::new();
         if let Some(base) = self.recipe.base {
             annotations.insert(BASE_ANNOTATION.to_owned(), base.digest()?.to_string());
             let mut packed = base.contents();
             packed.retain(|layer, content| layer != content);
             let packed: BTreeMap<_, _> = packed.values().zip(packed.keys()).collect();
+            let made = differences.iter().map(|(content, of)| (content, of.size));
+            let made: BTreeMap<_, _> = made.collect();
             for (name, text) in [
+                (CONTENTS_ANNOTATION, serde_json::to_string(&made)),
                 (BASE_LAYERS_ANNOTATION, serde_json::to_string(&base.sizes())),
                 (BASE_PACKED_ANNOTATION, serde_json::to_string(&packed)),
             ] {
@@ -289,15 +311,12 @@ impl<'a> Plan<'a> {
         for (digest, text) in &self.documents {
             append(&mut tar, &format!("{BLOB_FOLDER}{}", digest.hex()), text)?;
         }
-        let pieces = match self.recipe.base {
-            Some(base) if !self.layers.is_empty() => pieces(base, self.recipe, &self.known)?,
-            _ => Pieces::default(),
-        };
         let total = self.layers.iter().map(|layer| layer.link.size).sum();
         let mut written = 0;
         for layer in &self.layers {
             let within = |e: Error| e.within(format_args!("layer {}", layer.link.digest));
-            copy(&mut tar, layer, self.recipe, &pieces).map_err(within)?;
+            let difference = layer.content.and_then(|content| differences.get(&content));
+            copy(&mut tar, layer, self.recipe, difference).map_err(within)?;
             written += layer.link.size;
             progress(written, total);
         }
@@ -462,10 +481,13 @@ fn copy(
     tar: &mut tar::Builder<&mut dyn Write>,
     layer: &Layer,
     recipe: &Recipe<'_>,
-    pieces: &Pieces,
+    difference: Option<&Difference>,
 ) -> Result<()> {
     let (link, sources) = (&layer.link, recipe.sources);
-    if let Some((new, size)) = difference(layer, recipe, pieces)? {
+    let spooled = difference.map(|difference| spool(difference, layer, recipe));
+    if let Some((new, size)) = spooled.transpose()?
+        && size < link.size / 4 * 3
+    {
         let path = format!("{DIFFERENCE_FOLDER}{}", link.digest.hex());
         return Ok(tar.append_data(&mut header(size), path, new)?);
     }
@@ -481,22 +503,15 @@ fn copy(
     }
 }
 
-/// What is new in a layer and its bytes, if these are much fewer than the layer's.
-fn difference(layer: &Layer, recipe: &Recipe<'_>, pieces: &Pieces) -> Result<Option<(File, u64)>> {
-    let Some(content) = layer.content.filter(|_| !pieces.is_empty()) else {
-        return Ok(None);
-    };
-    let difference = pieces.compare(&content, plain(layer.open(recipe.sources)?)?)?;
-    if !difference.is_worth_it() {
-        return Ok(None);
-    }
+/// A layer's difference in a file without a name, and its bytes.
+fn spool(difference: &Difference, layer: &Layer, recipe: &Recipe<'_>) -> Result<(File, u64)> {
     let spool = File::create_new(recipe.spool);
     let spool = spool.and_then(|file| fs::remove_file(recipe.spool).map(|()| file));
     let mut spool = spool.map_err(|e| Error::from(e).within(recipe.spool.display()))?;
     difference.write(plain(layer.open(recipe.sources)?)?, &spool)?;
     let size = spool.stream_position()?;
     spool.rewind()?;
-    Ok((size < layer.link.size / 4 * 3).then_some((spool, size)))
+    Ok((spool, size))
 }
 
 fn append(tar: &mut tar::Builder<&mut dyn Write>, path: &str, content: &[u8]) -> Result<()> {

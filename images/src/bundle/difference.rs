@@ -5,7 +5,6 @@
 //!
 //! ```text
 //! in gzip:
-//! u64 bytes that come out
 //! u16 how many layers, 32 bytes the digest of each; then steps until the end:
 //! 0  u32 length, bytes                   what is new
 //! 1  u16 layer, u64 offset, u32 length   what is known
@@ -50,7 +49,7 @@ enum Step {
 /// How a layer is made of others.
 pub(super) struct Difference {
     /// Bytes of the layer.
-    size: u64,
+    pub(super) size: u64,
     /// Those that the steps refer to.
     layers: Vec<Digest>,
     steps: Vec<Step>,
@@ -185,7 +184,6 @@ impl Difference {
     pub(super) fn write(&self, mut layer: impl Read, to: impl Write) -> io::Result<()> {
         let mut to = GzEncoder::new(to, Compression::default());
         let count = u16::try_from(self.layers.len()).unwrap_or(u16::MAX);
-        to.write_all(&self.size.to_be_bytes())?;
         to.write_all(&count.to_be_bytes())?;
         for layer in &self.layers {
             to.write_all(layer.bytes())?;
@@ -218,17 +216,11 @@ impl<'a> Rebuilt<'a> {
     /// `open` finds the layers that are known.
     pub(super) fn new(
         from: &'a mut dyn Read,
+        size: u64,
         limits: Limits,
         open: &mut dyn FnMut(&Digest) -> Result<Blob>,
     ) -> Result<Self> {
         let mut from = Decoder::new(from, limits)?;
-        let size = u64::from_be_bytes(taken(&mut from)?);
-        if size > limits.layer_bytes_max {
-            return Err(Error::invalid(format!(
-                "it is to make {size} bytes, at most {} are allowed",
-                limits.layer_bytes_max
-            )));
-        }
         let count = u16::from_be_bytes(taken(&mut from)?);
         if usize::from(count) > LAYERS_MAX {
             return Err(Error::invalid(format!(
@@ -245,11 +237,6 @@ impl<'a> Rebuilt<'a> {
             step: Step::New { length: 0 },
             rest: size,
         })
-    }
-
-    /// Bytes that are still to come out, as it says itself.
-    pub(super) fn rest(&self) -> u64 {
-        self.rest
     }
 
     /// The next step that has bytes; none at the end.
@@ -334,8 +321,7 @@ mod tests {
 
     /// What comes out of a difference to one layer, `known`, of 10 bytes at most.
     fn rebuilt(steps: &[&[u8]]) -> Result<Vec<u8>> {
-        let mut bytes = [&10_u64.to_be_bytes()[..], &1_u16.to_be_bytes()].concat();
-        bytes.extend(Digest::of(b"known").bytes());
+        let mut bytes = [&1_u16.to_be_bytes()[..], Digest::of(b"known").bytes()].concat();
         steps.iter().for_each(|step| bytes.extend(*step));
         let mut open = |layer: &Digest| {
             assert_eq!(*layer, Digest::of(b"known"));
@@ -344,7 +330,8 @@ mod tests {
             Ok(Blob::packed(file)?)
         };
         let mut all = Vec::new();
-        Rebuilt::new(&mut bytes.as_slice(), Limits::default(), &mut open)?.read_to_end(&mut all)?;
+        Rebuilt::new(&mut bytes.as_slice(), 10, Limits::default(), &mut open)?
+            .read_to_end(&mut all)?;
         Ok(all)
     }
 
@@ -371,10 +358,7 @@ mod tests {
             assert!(refused.message.contains(says), "{refused}: not {says:?}");
         }
         let mut open = |_: &Digest| -> Result<Blob> { panic!("no layer is opened") };
-        for (size, layers) in [(10, u16::MAX), (u64::MAX >> 1, 1)] {
-            let head = [&size.to_be_bytes()[..], &layers.to_be_bytes()].concat();
-            let refused = Rebuilt::new(&mut &head[..], Limits::default(), &mut open).err();
-            assert!(refused.unwrap().message.contains("are allowed"));
-        }
+        let many = u16::MAX.to_be_bytes();
+        assert!(Rebuilt::new(&mut &many[..], 10, Limits::default(), &mut open).is_err());
     }
 }

@@ -99,7 +99,7 @@ impl Bundle {
                     Part::Layer(..) => {
                         return Err(within(Error::invalid("a bundle has whole layers only")));
                     }
-                    Part::Difference(link, _) => Some((link.digest, false)),
+                    Part::Difference(layer, _) => Some((layer, false)),
                     Part::Said | Part::Small(..) => None,
                 },
             };

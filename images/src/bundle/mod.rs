@@ -51,6 +51,9 @@ const BASE_LAYERS_ANNOTATION: &str = "dev.skep.bundle.base.layers";
 /// There, too: for each of these that is compressed, by the digest of its content, its
 /// own. Differences refer to contents.
 const BASE_PACKED_ANNOTATION: &str = "dev.skep.bundle.base.packed";
+/// There, too: the bytes of each content that a difference makes, by its digest. No
+/// manifest says those of a compressed layer's, and so they are signed.
+const CONTENTS_ANNOTATION: &str = "dev.skep.bundle.contents";
 /// There, too: images got plain layers, and bundles that build on this one
 /// do the same.
 const UNCOMPRESSED_ANNOTATION: &str = "dev.skep.bundle.uncompressed";

@@ -4,8 +4,8 @@
 //! parts out.
 
 use super::{
-    BLOB_FOLDER, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, PublicKey, REST_FOLDER,
-    SECRETS_TYPE, SIGNATURE_BYTES_MAX, SIGNATURE_FILE, STACK_TYPE, sign::Signature,
+    BLOB_FOLDER, CONTENTS_ANNOTATION, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, PublicKey,
+    REST_FOLDER, SECRETS_TYPE, SIGNATURE_BYTES_MAX, SIGNATURE_FILE, STACK_TYPE, sign::Signature,
 };
 use crate::{
     config::ImageConfig,
@@ -42,8 +42,8 @@ pub(super) enum Part {
     Small(Digest, Vec<u8>),
     /// A layer from one of its bytes on: the body is still to be read.
     Layer(Descriptor, u64),
-    /// The difference to others of a layer's content, which has that digest: the same.
-    Difference(Descriptor, Digest),
+    /// The difference to others of that layer's content: the same.
+    Difference(Digest, Descriptor),
 }
 
 /// A bundle as far as it was read.
@@ -57,6 +57,10 @@ pub(super) struct Reading {
     pub(super) seen: BTreeSet<Digest>,
     pub(super) documents: BTreeMap<Digest, Vec<u8>>,
     documents_bytes: u64,
+    /// Of each layer: the config of an image that has it, and how many are below it there.
+    places: BTreeMap<Digest, (Digest, usize)>,
+    /// What each config says of its layers.
+    diff_ids: BTreeMap<Digest, Vec<Digest>>,
     /// Who must have signed; nobody, if empty.
     keys: Vec<PublicKey>,
 }
@@ -131,16 +135,8 @@ impl Reading {
 
     /// What was packed in a layer, as the config of its image says.
     pub(super) fn content(&self, layer: &Digest) -> Option<Digest> {
-        self.documents.values().find_map(|text| {
-            let Ok(Document::Manifest(manifest)) = Document::parse(text) else {
-                return None;
-            };
-            let mut layers = manifest.layers.iter();
-            let depth = layers.position(|link| link.digest == *layer)?;
-            let config = self.documents.get(&manifest.config.digest)?;
-            let config = ImageConfig::parse(config).ok()?;
-            config.rootfs.diff_ids.get(depth).copied()
-        })
+        let (config, depth) = self.places.get(layer)?;
+        self.diff_ids.get(config)?.get(*depth).copied()
     }
 
     fn take_index(&mut self, text: Vec<u8>) -> Result<()> {
@@ -176,14 +172,24 @@ impl Reading {
     }
 
     fn difference(&mut self, digest: Digest, size: u64) -> Result<Part> {
-        match (self.meet(digest)?, self.content(&digest)) {
-            ((Role::Layer, link), Some(content)) if size <= link.size => {
-                Ok(Part::Difference(link, content))
-            }
-            _ => Err(Error::invalid(
-                "only of a layer, and smaller than it, is there a difference",
-            )),
-        }
+        let (role, link) = self.meet(digest)?;
+        let content = self
+            .content(&digest)
+            .filter(|_| role == Role::Layer && size <= link.size);
+        let content = content.ok_or_else(|| {
+            Error::invalid("only of a layer, and smaller than it, is there a difference")
+        })?;
+        let bytes = match content == digest {
+            true => Some(link.size),
+            false => self.index()?.said_of(CONTENTS_ANNOTATION, &content),
+        };
+        let bytes = bytes.ok_or_else(|| {
+            Error::invalid("the index does not say how much it makes: create the bundle again")
+        })?;
+        Ok(Part::Difference(
+            digest,
+            Descriptor::new("", content, bytes),
+        ))
     }
 
     fn rest(&mut self, digest: Digest, size: u64) -> Result<Part> {
@@ -237,6 +243,8 @@ impl Reading {
         }
         if role == Role::Document {
             self.follow(&Document::parse(&bytes)?)?;
+        } else if let (Role::Config, Ok(config)) = (role, ImageConfig::parse(&bytes)) {
+            self.diff_ids.insert(digest, config.rootfs.diff_ids);
         }
         self.documents.insert(digest, bytes.clone());
         Ok(Part::Small(digest, bytes))
@@ -252,8 +260,12 @@ impl Reading {
             }
             Document::Manifest(manifest) => {
                 self.expect(Role::Config, &manifest.config)?;
-                let mut layers = manifest.layers.iter();
-                layers.try_for_each(|link| self.expect(Role::Layer, link))
+                for (depth, link) in manifest.layers.iter().enumerate() {
+                    self.expect(Role::Layer, link)?;
+                    let place = (manifest.config.digest, depth);
+                    self.places.entry(link.digest).or_insert(place);
+                }
+                Ok(())
             }
         }
     }

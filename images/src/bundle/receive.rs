@@ -188,14 +188,13 @@ impl Arrival<'_> {
                 }
                 Part::Layer(link, start) => self.layer(&link, Some(start), body, progress),
                 // Built of others only if it is not here.
-                Part::Difference(link, content) if self.has(link.digest) || self.has(content) => {
+                Part::Difference(layer, content) if self.has(layer) || self.has(content.digest) => {
                     Ok(())
                 }
                 Part::Difference(_, content) => {
                     let mut open = |layer: &Digest| self.base_layer(*layer, bring, progress);
-                    let mut body = Rebuilt::new(body, limits, &mut open)?;
-                    let link = Descriptor::new("", content, body.rest());
-                    self.layer(&link, None, &mut body, progress)
+                    let mut body = Rebuilt::new(body, content.size, limits, &mut open)?;
+                    self.layer(&content, None, &mut body, progress)
                 }
             }
         })?;

@@ -40,6 +40,8 @@ pub struct Fetch {
     target: Digest,
     name: Option<Reference>,
     platform: Platform,
+    /// The documents that are here, from the target down.
+    path: Vec<Digest>,
     /// The image's, each with the digest of what was packed in it.
     layers: Vec<(Descriptor, Digest)>,
     /// Those that have come, each with its chunks.
@@ -65,6 +67,7 @@ impl Store {
             target,
             name,
             platform: platform.unwrap_or_else(Platform::host),
+            path: Vec::new(),
             layers: Vec::new(),
             came: Vec::new(),
         }
@@ -99,8 +102,8 @@ impl Store {
     }
 
     /// Digests of all manifests and indexes whose images are here. Where only what was
-    /// in a layer is, it is the image's id: others go by the former when they let their
-    /// packed layers go, and by both when they look for an image.
+    /// in a layer is, it is the image's id and its [`unpacked`] digest: others go by the
+    /// former when they let their packed layers go, and by all when they look for an image.
     #[must_use]
     pub fn manifests(&self) -> Vec<Digest> {
         let state = lock(&self.inner.state);
@@ -112,7 +115,10 @@ impl Store {
                 None => variant.manifest,
                 Some(_) => variant.id,
             });
-            variants.chain(is_packed.then_some(record.target.digest))
+            variants.chain([match is_packed {
+                true => record.target.digest,
+                false => unpacked(&record.target.digest),
+            }])
         });
         all.collect()
     }
@@ -147,6 +153,29 @@ impl Store {
     }
 }
 
+/// What stands for a manifest or index where of some layers only the content is.
+#[must_use]
+pub fn unpacked(target: &Digest) -> Digest {
+    Digest::of(format!("unpacked {target}").as_bytes())
+}
+
+/// The digests that an index, a manifest or a config says: of manifests, of a config and
+/// layers, of layers' contents.
+#[must_use]
+pub fn named_in(document: &[u8]) -> Vec<Digest> {
+    let links = match Document::parse(document) {
+        Ok(Document::Index(index)) => index.manifests,
+        Ok(Document::Manifest(manifest)) => [vec![manifest.config], manifest.layers].concat(),
+        Err(_) => {
+            let config = ImageConfig::parse(document);
+            return config
+                .map(|config| config.rootfs.diff_ids)
+                .unwrap_or_default();
+        }
+    };
+    links.into_iter().map(|link| link.digest).collect()
+}
+
 /// How far the documents lead.
 enum Walk {
     Lacks(Digest),
@@ -160,6 +189,12 @@ impl Fetch {
             Walk::Lacks(digest) => Some(digest),
             Walk::Whole(_) => None,
         })
+    }
+
+    /// Those that are here, from the target down, as [`Fetch::next_document`] found them.
+    #[must_use]
+    pub fn documents(&self) -> &[Digest] {
+        &self.path
     }
 
     /// The image's id, once all documents are here.
@@ -418,20 +453,23 @@ impl Fetch {
     /// From the target to this platform's manifest and config.
     fn walk(&mut self) -> Result<Walk> {
         let mut next = self.target;
+        self.path.clear();
         for _ in 0..=NESTING_MAX {
             self.lease.pin(next);
             if self.inner.blobs.size(&next).is_none() {
                 return Ok(Walk::Lacks(next));
             }
+            self.path.push(next);
             match Document::parse(&self.inner.blobs.document(&next)?)? {
                 Document::Index(index) => next = self.choose(&index)?,
                 Document::Manifest(manifest) => {
                     let config = manifest.config.digest;
                     self.lease.pin(config);
-                    return Ok(match self.inner.blobs.size(&config) {
-                        None => Walk::Lacks(config),
-                        Some(_) => Walk::Whole(Box::new(manifest)),
-                    });
+                    if self.inner.blobs.size(&config).is_none() {
+                        return Ok(Walk::Lacks(config));
+                    }
+                    self.path.push(config);
+                    return Ok(Walk::Whole(Box::new(manifest)));
                 }
             }
         }

@@ -21,7 +21,7 @@ mod sample;
 
 pub use chunks::{CHUNK_BYTES_MAX, PART_BYTES, chunks_bytes_max, listed_bytes};
 pub(crate) use chunks::{Chunks, cut};
-pub use fetch::{Fetch, UNPACKED_MAX};
+pub use fetch::{Fetch, UNPACKED_MAX, named_in, unpacked};
 pub(crate) use partial::Partials;
 pub use partial::{Offer, Partial};
 pub(crate) use sample::Sample;

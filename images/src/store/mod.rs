@@ -176,7 +176,7 @@ impl Store {
     }
 
     /// Says whether new layers share every file that another has, too, or only programs
-    /// and libraries. Containers see that such a file has several links.
+    /// and what packages install. Containers see that such a file has several links.
     pub fn share_all_files(&self, all: bool) {
         self.inner.layers.shares_all.store(all, Ordering::Relaxed);
     }

@@ -68,6 +68,11 @@ fn a_small_change_in_a_compressed_layer_moves_a_small_part() {
         assert!(there.1.manifests().contains(&target));
         let said = here.1.manifests();
         assert!(said.contains(&own.id) && !said.contains(&target));
+        // Who knows no more than the target finds it all the same.
+        assert!(said.contains(&crate::unpacked(&target)));
+        let named = |document| crate::named_in(&here.1.document(document).unwrap());
+        assert!(named(&target).contains(&own.id) && named(&target).contains(&digests[0]));
+        assert!(named(&own.id).contains(&digests[1]));
         let instead = [&here.1, &there.1].map(|store| store.id_instead(&target));
         assert_eq!(instead, [Some(own.id), None]);
     }

@@ -202,7 +202,7 @@ fn login(domain: &str) -> Option<Login> {
 fn secret_key(path: &str) -> Outcome<SecretKey> {
     let text = files::read(path, KEY_BYTES_MAX)?;
     let mut password = || {
-        let told = swarm::read_secret(&format!("Password of {path}: "));
+        let told = swarm::read_password(&format!("Password of {path}: "));
         told.map_err(|exit| skep_images::Error::invalid(exit.message))
     };
     let key = SecretKey::parse(&String::from_utf8_lossy(&text), &mut password);

@@ -342,7 +342,14 @@ impl Swarm {
     ) -> Result<Vec<Contact>> {
         let mut sources: Vec<Contact> = Vec::new();
         let mut liars: Vec<NodeId> = Vec::new();
-        while let Some(digest) = with(fetch, Fetch::next_document).await? {
+        let mut shown = 0;
+        loop {
+            let next = with(fetch, Fetch::next_document).await?;
+            let here = lock(fetch).documents().to_vec();
+            self.show_documents(here.get(shown..).unwrap_or_default())
+                .await;
+            shown = here.len();
+            let Some(digest) = next else { break };
             let (mut named, mut others) = self.holders(digest).await;
             named.retain(|node| !sources.contains(node));
             sources.extend(named);

@@ -9,7 +9,7 @@ use skep_control::engine::{Contact, View};
 use skep_control::model::NodeId;
 use skep_control::share::keeper;
 use skep_control::wire::Kind;
-use skep_images::{Digest, Distribution, Reference};
+use skep_images::{Digest, Distribution, Reference, unpacked};
 use smol::channel::bounded;
 use std::collections::BTreeMap;
 use std::io;
@@ -97,9 +97,10 @@ impl Swarm {
     /// who are there.
     pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
         let read = self.0.spine.view(move |view| {
+            let starts = [digest, unpacked(&digest)].map(|digest| digest.start());
             up(view).into_iter().partition(|node: &Contact| {
                 let said = view.said_by(&node.node);
-                said.is_some_and(|record| record.holds(digest.start()))
+                said.is_some_and(|record| starts.iter().any(|start| record.holds(*start)))
             })
         });
         read.await

@@ -102,6 +102,10 @@ impl Swarm {
                 within(ANSWER, say(stream, &self.needed_here(&node, names).await)).await
             }
             Question::Deploying(layer) => self.give_grant(&from.node, layer, stream).await,
+            Question::Shows(document) => {
+                self.learn(&from.node, &document).await;
+                within(ANSWER, say(stream, &Some(()))).await
+            }
             Question::Part { layer, wish } => {
                 self.give_part(&from.node, layer, &wish, stream).await
             }

@@ -6,6 +6,10 @@
 //! `skep.prefetch=true`. A worker that may command the swarm is also granted the layers
 //! that a bundle on its socket builds on: it could as well make a service of them.
 //!
+//! A holder may have a layer or a variant under another digest than the service names. So
+//! a worker shows the leader the documents that it gets: their digests prove what belongs
+//! to the image.
+//!
 //! **Invariant:** what a worker says about itself counts for nothing. While no manager
 //! answers, workers are given what they ask for, so that they heal; not by a node with
 //! `--no-worker-requests`.
@@ -17,9 +21,10 @@ use super::words::{ANSWER, QUESTION_MAX, Question, hear, say, within};
 use super::{Images, lock};
 use crate::daemon::spine::monotonic;
 use crate::transport::Stream;
+use skep_control::engine::{Contact, View};
 use skep_control::model::{Millis, NodeId, NodeRole};
 use skep_control::wire::{Kind, Peer};
-use skep_images::{Digest, Reference};
+use skep_images::{Digest, Reference, named_in};
 use smol::io::AsyncReadExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,6 +40,8 @@ const REMEMBERED_MS: u64 = 300_000;
 const DOUBTED_MS: u64 = 30_000;
 /// Answers that are remembered; with more, all are asked for anew.
 const REMEMBERED_MAX: usize = 4096;
+/// Documents that a manager knows, three or four an image; the same.
+const SHOWN_MAX: usize = 512;
 /// Names in one question: a layer may be in any number of images.
 const NAMES_AT_ONCE: usize = 64;
 
@@ -43,6 +50,8 @@ const NAMES_AT_ONCE: usize = 64;
 pub(super) struct Needs {
     /// By this manager, as long as somebody holds the [`Grant`].
     granted: BTreeMap<(NodeId, String), Weak<()>>,
+    /// By a document's digest, those in it; as workers showed them to this manager.
+    shown: BTreeMap<String, Vec<Digest>>,
     /// What managers have said yes to, and until when that holds.
     remembered: BTreeMap<(NodeId, String), Millis>,
     /// Images that come here, whose layers are given on before the store names them.
@@ -66,9 +75,19 @@ impl Needs {
         self.coming.retain(|image| image.strong_count() > 0);
     }
 
-    fn is_granted(&self, node: &NodeId, name: &str) -> bool {
-        let grant = self.granted.get(&(node.clone(), name.to_owned()));
-        grant.is_some_and(|grant| grant.strong_count() > 0)
+    /// What a node's tasks `run`, what it is granted, and all that belongs to these.
+    fn of(&self, node: &NodeId, mut run: Vec<String>) -> BTreeSet<String> {
+        let granted = self.granted.range((node.clone(), String::new())..);
+        let granted = granted.take_while(|((to, _), _)| to == node);
+        let held = granted.filter(|(_, grant)| grant.strong_count() > 0);
+        run.extend(held.map(|((_, name), _)| name.clone()));
+        let mut all = BTreeSet::new();
+        while let Some(name) = run.pop() {
+            let named = self.shown.get(&name).filter(|_| !all.contains(&name));
+            run.extend(named.into_iter().flatten().map(Digest::to_string));
+            all.insert(name);
+        }
+        all
     }
 
     /// Until when a node may have what has that name.
@@ -235,9 +254,44 @@ impl Swarm {
             view.is_manager().then(|| (view.may_prefetch(&of), run))
         });
         let (may_prefetch, run) = wanted.await?;
-        let needs = lock(&self.0.images.needs);
-        names.retain(|name| may_prefetch || run.contains(name) || needs.is_granted(node, name));
+        let needed = lock(&self.0.images.needs).of(node, run);
+        names.retain(|name| may_prefetch || needed.contains(name));
         Some(names)
+    }
+
+    /// A worker shows its leader documents that it has, each named in the one before.
+    /// Unheard, it still gets the image from those who know it by the same digest.
+    pub(super) async fn show_documents(&self, documents: &[Digest]) {
+        let Some(leader) = self.workers_leader().await else {
+            return;
+        };
+        for &digest in documents {
+            let store = self.0.images.store.clone();
+            let document = crate::threads::unblock(move || store.document(&digest)).await;
+            let question = Question::Shows(document.unwrap_or_default());
+            let shown = self.ask_one::<()>(&leader, &question, QUESTION_MAX, PATIENCE);
+            if let Err(error) = within(PATIENCE, shown).await {
+                return log::debug!("the leader is not shown {digest}: {error}");
+            }
+        }
+    }
+
+    /// The other end of that.
+    pub(super) async fn learn(&self, from: &NodeId, document: &[u8]) {
+        let digest = Digest::of(document).to_string();
+        if self.may_name(from, &digest).await {
+            let shown = &mut lock(&self.0.images.needs).shown;
+            if shown.len() >= SHOWN_MAX {
+                shown.clear();
+            }
+            shown.entry(digest).or_insert_with(|| named_in(document));
+        }
+    }
+
+    /// Who leads, if this is a worker.
+    async fn workers_leader(&self) -> Option<Contact> {
+        let leader = |view: View<'_>| view.leader().filter(|_| !view.is_manager());
+        self.0.spine.view(leader).await
     }
 
     /// Whether this manager tells a worker what a name means.
@@ -248,11 +302,8 @@ impl Swarm {
 
     /// Has the leader grant this worker a layer, as long as the stream is kept.
     pub(super) async fn ask_grant(&self, layer: Digest) -> io::Result<Option<Stream>> {
-        let leader = self
-            .0
-            .spine
-            .view(|view| view.leader().filter(|_| !view.is_manager()));
-        let (Some(leader), Some(transport)) = (leader.await, self.transport()) else {
+        let (Some(leader), Some(transport)) = (self.workers_leader().await, self.transport())
+        else {
             return Ok(None);
         };
         let stream = transport.open(&leader, Kind::Image).await;
@@ -307,6 +358,26 @@ mod tests {
             assert_eq!(name_of(&pinned), digest);
         }
         assert_eq!(name_of("web"), "docker.io/library/web:latest");
+    }
+
+    #[test]
+    fn a_node_needs_what_belongs_to_its_images_and_to_those_it_is_granted() {
+        let [index, manifest, layer, other] = [1, 2, 3, 4].map(|byte| Digest::of(&[byte]));
+        let (mut needs, node, grant) = (Needs::default(), NodeId::from("n1"), Grant::default());
+        needs.shown.insert(index.to_string(), vec![manifest]);
+        needs.shown.insert(manifest.to_string(), vec![layer]);
+        needs.shown.insert(other.to_string(), vec![layer]);
+        let granted = (node.clone(), other.to_string());
+        needs.granted.insert(granted, Arc::downgrade(&grant));
+        let count = |node: &NodeId, run: &[Digest]| {
+            needs
+                .of(node, run.iter().map(Digest::to_string).collect())
+                .len()
+        };
+        assert_eq!((count(&node, &[index]), count(&node, &[])), (4, 2));
+        assert_eq!(count(&"n0".into(), &[]), 0);
+        drop(grant);
+        assert_eq!((count(&node, &[index]), count(&node, &[])), (3, 0));
     }
 
     #[test]

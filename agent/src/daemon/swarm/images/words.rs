@@ -54,6 +54,9 @@ pub(super) enum Question {
     /// A worker deploys a bundle that builds on this layer. The answer is whether others
     /// may give it; they may until the stream ends.
     Deploying(Digest),
+    /// A document of an image that the asker needs: so it needs what that names, too.
+    /// The answer is that it was heard.
+    Shows(Vec<u8>),
 }
 
 impl Question {
@@ -70,7 +73,8 @@ impl Question {
             | Self::Pull { .. }
             | Self::Cached { .. }
             | Self::Needed { .. }
-            | Self::Deploying(_) => None,
+            | Self::Deploying(_)
+            | Self::Shows(_) => None,
         }
     }
 }
