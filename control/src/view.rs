@@ -145,8 +145,7 @@ impl<'a> View<'a> {
     /// Whether the operator lets a node have images that no task there runs.
     pub fn may_prefetch(&self, node: &NodeId) -> bool {
         let node = self.state.node(node);
-        let label = node.and_then(|node| node.spec.labels.get(PREFETCH_LABEL));
-        label.is_some_and(|value| value == "true")
+        node.is_some_and(|node| is_prefetched(&node.spec.labels))
     }
     /// Whether a service runs the image with that digest, or would go back to it.
     pub fn misses_image(&self, digest: &str) -> bool {

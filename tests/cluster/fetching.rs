@@ -67,8 +67,8 @@ fn runs(board: &Board, version: u32) {
     });
 }
 
-/// A bundle comes to a board that has nothing of the one that it builds on.
-fn later_bundle(holder: &Board, board: &Board) {
+/// A bundle of `busybox` without its layers.
+pub(crate) fn bundle_on_a_base(holder: &Board) -> String {
     let path = |name: &str| holder.folder().join(name).display().to_string();
     let (stack, old, next) = (path("idle.yml"), path("old.skep"), path("next.skep"));
     let text = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
@@ -77,6 +77,12 @@ fn later_bundle(holder: &Board, board: &Board) {
     holder.skep(&[&create[..], &[&old]].concat()).ok();
     let more = [next.as_str(), "--base", &old];
     holder.skep(&[&create[..], &more].concat()).ok();
+    next
+}
+
+/// A bundle comes to a board that has nothing of the one that it builds on.
+fn later_bundle(holder: &Board, board: &Board) {
+    let next = bundle_on_a_base(holder);
     board.skep(&["bundle", "deploy", &next, "idle"]).ok();
     let log = board.log();
     assert!(log.contains("came from other nodes for a bundle"), "{log}");

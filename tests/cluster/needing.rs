@@ -1,7 +1,7 @@
 //! A worker gets the images that it needs to run, and no others: neither by name nor by
 //! digest. It always asks; who holds the image refuses.
 
-use crate::fetching::{let_prefetch, pinned};
+use crate::fetching::{bundle_on_a_base, let_prefetch, pinned};
 use skep_tests::{Board, Cluster, run, sample, until};
 use std::fs;
 use std::process::Command;
@@ -36,19 +36,6 @@ fn run_on(cluster: &Cluster, number: usize, image: &str, flags: &[&str]) {
     let rest = [image, "sleep", "1d"];
     cluster[0].docker(&[&words[..], flags, &rest].concat()).ok();
     cluster.settled(0, &name, 1, &[]);
-}
-
-/// A bundle of `busybox` without its layers.
-fn bundle_on_a_base(holder: &Board) -> String {
-    let path = |name: &str| holder.folder().join(name).display().to_string();
-    let (stack, old, next) = (path("idle.yml"), path("old.skep"), path("next.skep"));
-    let text = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
-    fs::write(&stack, text).expect("a file can be written");
-    let create = ["bundle", "create", &stack, "-o"];
-    holder.skep(&[&create[..], &[&old]].concat()).ok();
-    let more = [next.as_str(), "--base", &old];
-    holder.skep(&[&create[..], &more].concat()).ok();
-    next
 }
 
 #[test]

@@ -452,7 +452,8 @@ pub const RESCHEDULE_LABEL: &str = "skep.reschedule-after";
 /// have it: `true`. On a worker: it may have images that no task of its runs.
 pub const PREFETCH_LABEL: &str = "skep.prefetch";
 
-/// Whether a service with these labels waits for its image to be everywhere.
+/// Whether a service with these labels waits for its image to be everywhere, or a node
+/// with them may have any.
 pub fn is_prefetched(labels: &Labels) -> bool {
     labels.get(PREFETCH_LABEL).is_some_and(|is| is == "true")
 }

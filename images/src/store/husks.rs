@@ -82,10 +82,15 @@ impl Husks {
 
     /// Every blob that a layer makes again with all its chunks, each read in its turn.
     pub(crate) fn listed(&self) -> impl Iterator<Item = (Digest, Chunks)> {
-        // Where a blob became several folders, any will do.
+        self.each()
+            .filter_map(|(blob, husk)| Some((blob, husk.chunks()?)))
+    }
+
+    /// A husk of each blob that has any: where it became several folders, any will do.
+    fn each(&self) -> impl Iterator<Item = (Digest, Husk)> {
         let all: BTreeMap<Digest, Digest> = self.all().into_iter().collect();
         let all = all.into_iter();
-        all.filter_map(|(blob, chain)| Some((blob, self.husk(&blob, &chain)?.chunks()?)))
+        all.filter_map(|(blob, chain)| Some((blob, self.husk(&blob, &chain)?)))
     }
 
     /// Blobs that have much in common with another one, each with its own sample.
@@ -93,13 +98,8 @@ impl Husks {
         if sample.is_small() {
             return Vec::new();
         }
-        // Where a blob became several folders, any will do.
-        let all: BTreeMap<Digest, Digest> = self.all().into_iter().collect();
-        let alike = all.iter().filter_map(|(blob, chain)| {
-            let other = self.husk(blob, chain)?.sample();
-            sample.common(&other)?;
-            Some((*blob, other))
-        });
+        let samples = self.each().map(|(blob, husk)| (blob, husk.sample()));
+        let alike = samples.filter(|(_, other)| sample.common(other).is_some());
         alike.collect()
     }
 

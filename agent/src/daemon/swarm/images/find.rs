@@ -117,10 +117,7 @@ impl Swarm {
                 true => misses(view, &image),
                 false => Some(false),
             };
-            // Those that are gone would be waited for with each image anew.
-            let mut near = managers(view);
-            near.retain(|manager| view.is_up(&manager.node));
-            (is_missed, near)
+            (is_missed, managers_up(view))
         });
         let (is_missed, managers) = here.await;
         if let Some(is_missed) = is_missed {
@@ -231,6 +228,14 @@ fn is_kept_here(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
 pub(super) fn misses(view: View<'_>, image: &Digest) -> Option<bool> {
     let is_manager = view.is_manager();
     is_manager.then(|| view.misses_image(&image.to_string()))
+}
+
+/// Other managers that are there, the leader first: those that are gone would be waited
+/// for with each question anew.
+pub(super) fn managers_up(view: View<'_>) -> Vec<Contact> {
+    let mut near = managers(view);
+    near.retain(|manager| view.is_up(&manager.node));
+    near
 }
 
 /// Other nodes that are there.

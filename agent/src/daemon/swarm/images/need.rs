@@ -15,8 +15,8 @@
 //! `--no-worker-requests`.
 
 use super::super::Swarm;
-use super::super::files::managers;
 use super::bring::BRINGING;
+use super::find::managers_up;
 use super::words::{ANSWER, QUESTION_MAX, Question, hear, say, within};
 use super::{Images, lock};
 use crate::daemon::spine::monotonic;
@@ -207,12 +207,7 @@ impl Swarm {
     /// One's no is not all's: its tables may be behind, and a grant is its giver's.
     async fn ask_needed(&self, node: &NodeId, names: &[String]) -> Option<Vec<String>> {
         let mut needed = self.needed_here(node, names.to_vec()).await;
-        let near = self.0.spine.view(|view| {
-            let mut near = managers(view);
-            near.retain(|manager| view.is_up(&manager.node));
-            near
-        });
-        let near = near.await;
+        let near = self.0.spine.view(managers_up).await;
         let question = Question::Needed {
             node: node.clone(),
             names: names.to_vec(),
