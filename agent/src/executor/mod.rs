@@ -243,9 +243,32 @@ pub(crate) fn now() -> WallTime {
 }
 
 /// A fresh id of 64 hexadecimal characters.
+///
+/// A container's first twelve are its hostname and a name on its networks. They
+/// are never all digits, as one draw in 280 has them: the C library takes such a
+/// name for an address that cannot be, and asks nobody.
 pub(crate) fn random_id() -> Result<String> {
-    let mut bytes = [0_u8; 32];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    loop {
+        let mut bytes = [0_u8; 32];
+        rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+            .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
+        let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        if id.bytes().take(12).any(|digit| !digit.is_ascii_digit()) {
+            return Ok(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_short_id_is_a_number() {
+        for _ in 0..10_000 {
+            let id = random_id().expect("an id");
+            assert_eq!(id.len(), 64);
+            assert!(id[..12].parse::<u64>().is_err(), "{id}");
+        }
+    }
 }
