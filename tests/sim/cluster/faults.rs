@@ -36,7 +36,7 @@ impl Cluster {
 
     fn strike(&mut self) {
         let (n, other) = (self.pick(), self.pick());
-        match self.chance.below(24) {
+        match self.chance.below(25) {
             0 | 1 => self.switch_off(n),
             2 => self.kill_agent(n),
             3 | 4 => {
@@ -73,6 +73,7 @@ impl Cluster {
             }
             18 if self.shape.has_disasters && self.chance.percent(50) => self.lose_all_but(n),
             19 if self.shape.has_old_cards => self.damage(n),
+            20 => self.carry(n),
             _ => self.operators_act(),
         }
     }

@@ -8,8 +8,9 @@
 //! ```
 //! `shape` draws a world from its seed, `node` is one board of it, `network`
 //! what lies between, `vault` what lies sealed on its disk, `faults` what goes
-//! wrong, `operators` who asks for what and what they were promised, `admin`
-//! what they ask of the whole swarm, `checks` what must hold at every moment,
+//! wrong, `moves` how boards get other addresses, `operators` who asks for what
+//! and what they were promised, `admin` what they ask of the whole swarm,
+//! `checks` what must hold at every moment,
 //! `rollouts` what of services that are updated,
 //! `survivor` what stays when all managers but one are lost, `settled` what
 //! must hold in the end, and `newer` how a program of a later version talks.
@@ -21,6 +22,7 @@ mod admin;
 mod broken;
 mod checks;
 mod faults;
+mod moves;
 mod network;
 mod newer;
 mod node;
@@ -63,6 +65,10 @@ enum Event {
     Seal(usize, u64),
     /// An operator brings the key to its disk.
     Unlock(usize, u64),
+    /// Its agent looks at its address.
+    Follow(usize),
+    /// Two boards, of which one moved, find each other.
+    Found(usize, usize),
     /// Something on the net, for a node.
     Net(usize, Turn),
     /// The checks look.
@@ -168,7 +174,8 @@ impl Cluster {
             Event::Stored(n, ..) | Event::Fate(n, ..) => Some(*n),
             Event::Certify(n, _) | Event::Net(n, _) => Some(*n),
             Event::Seal(n, _) | Event::Unlock(n, _) => Some(*n),
-            Event::Start(_) | Event::Look => None,
+            Event::Follow(n) => Some(*n),
+            Event::Start(_) | Event::Found(..) | Event::Look => None,
         };
         let still = board.and_then(|n| self.nodes[n].still_until(self.now));
         if let Some(until) = still {
@@ -182,6 +189,8 @@ impl Cluster {
             Event::Certify(n, start) => self.certify(n, start),
             Event::Seal(n, start) => self.sealed(n, start),
             Event::Unlock(n, start) => self.unlock(n, start),
+            Event::Follow(n) => self.follow(n),
+            Event::Found(one, other) => self.network.open(one, other),
             Event::Net(n, turn) => self.net(n, turn),
             Event::Look => {
                 self.after(LOOK_MS, Event::Look);

@@ -91,6 +91,11 @@ impl Network {
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.cut.contains_key(&(from, to))
     }
+    /// Neither way between two is cut any more.
+    pub(super) fn open(&mut self, one: usize, other: usize) {
+        self.cut.remove(&(one, other));
+        self.cut.remove(&(other, one));
+    }
     fn link(&mut self, one: usize, other: usize, epoch: u64) -> Option<&mut Link> {
         let link = self.links.get_mut(&pair(one, other))?;
         (link.epoch == epoch).then_some(link)

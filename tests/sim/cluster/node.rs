@@ -5,7 +5,7 @@
 
 use super::broken::Broken;
 use super::vault::Vault;
-use super::{Cluster, Event};
+use super::{Cluster, Event, moves};
 use crate::chance::Chance;
 use crate::disk::Disk;
 use crate::executor::{Executor, Fate};
@@ -13,6 +13,7 @@ use skep_control::engine::{
     Config, Effects, Engine, Input, KeySource, Keys, Member, Peer, Recovered, Step, Trust,
 };
 use skep_control::model::*;
+use skep_control::routes::Routes;
 use skep_control::worker::Observation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -52,6 +53,10 @@ pub(super) struct Node {
     pub(super) trust: Trust,
     /// How often it may have lost what was not written, or what was.
     pub(super) losses: u64,
+    /// How often it got another address.
+    pub(super) moves: u8,
+    /// What its network was told last.
+    pub(super) routes: Routes,
     /// Its network leads to others as the last agent was told.
     leads_on: bool,
     pub(super) card: Option<Card>,
@@ -66,10 +71,6 @@ pub(super) struct Node {
 
 pub(super) fn id(n: usize) -> NodeId {
     NodeId(format!("{:0>25}", format!("n{n}")))
-}
-
-pub(super) fn addr(n: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, n as u8 + 1], 2377))
 }
 
 pub(super) fn describe(n: usize) -> NodeDescription {
@@ -124,6 +125,8 @@ impl Node {
             lag_ms: 0,
             trust: Trust::default(),
             losses: 0,
+            moves: 0,
+            routes: Routes::default(),
             leads_on: false,
             card: None,
             wall: 0,
@@ -149,11 +152,15 @@ impl Node {
         let wake = self.wake_at.filter(|_| self.is_on())?;
         Some(wake.max(self.still_until(wake).unwrap_or(0)))
     }
+    /// Where it is, which its agent may not have seen yet.
+    pub(super) fn addr(&self) -> SocketAddr {
+        moves::addr(self.n, self.moves)
+    }
     pub(super) fn peer(&self) -> Option<Peer> {
         Some(Peer {
             node: id(self.n),
             role: self.member.as_ref()?.role,
-            addr: addr(self.n),
+            addr: self.addr(),
         })
     }
     pub(super) fn member_role(&self) -> Option<NodeRole> {
@@ -215,6 +222,7 @@ impl Node {
         self.lost.extend(self.executor.lose_power());
         self.still = None;
         self.leads_on = false;
+        self.routes = Routes::default();
         self.ahead = chance.below(1 << 30) as i64 - now as i64;
     }
 
@@ -253,7 +261,7 @@ impl Node {
         };
         let config = Config {
             seed,
-            listen_addr: addr(self.n).to_string(),
+            listen_addr: self.addr().to_string(),
             member: self.member.clone(),
             log_keys: self.vault.log_keys(),
         };
@@ -295,6 +303,7 @@ impl Cluster {
         let how = if is_locked { ", locked" } else { "" };
         self.note(format!("{n} starts{how}"));
         self.input(n, Input::Describe(describe(n)));
+        self.after(moves::LOOK_MS, Event::Follow(n));
         if is_locked {
             self.call_an_operator(n);
         }
@@ -334,6 +343,9 @@ impl Cluster {
             self.after(after, Event::Stored(n, start, effects.stored));
         }
         let node = &mut self.nodes[n];
+        if let Some(routes) = effects.routes {
+            node.routes = routes;
+        }
         let late = self.chance.below(node.lag_ms);
         node.wake_at = effects.wake_at.map(|at| node.of_world(at).max(now) + late);
         for (ticket, answer) in effects.answers {

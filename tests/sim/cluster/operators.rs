@@ -4,7 +4,7 @@
 //! saying that nothing was done, may come true, and so may what is still under
 //! way when a later question is answered.
 
-use super::node::{addr, describe, id};
+use super::node::{describe, id};
 use super::{Cluster, Event};
 use crate::alone::spec;
 use skep_control::engine::{
@@ -225,7 +225,7 @@ impl Cluster {
 
     pub(super) fn found(&mut self) {
         let init = SwarmInit {
-            advertise_addr: addr(0).to_string(),
+            advertise_addr: self.nodes[0].addr().to_string(),
             founding: Founding {
                 node: id(0),
                 ca_cert_pem: "authority".into(),
@@ -249,7 +249,7 @@ impl Cluster {
             cluster,
             node: id(0),
             role: NodeRole::Manager,
-            addr: addr(0),
+            addr: node.addr(),
             managers: Vec::new(),
         });
     }
@@ -276,7 +276,7 @@ impl Cluster {
         let join = NodeJoin {
             token: Some(token),
             node: id(n),
-            addr: addr(n),
+            addr: self.nodes[n].addr(),
             description: describe(n),
             availability: Availability::Active,
             wants,
@@ -315,7 +315,7 @@ impl Cluster {
             cluster,
             node: id(n),
             role,
-            addr: addr(n),
+            addr: self.nodes[n].addr(),
             managers,
         };
         let node = &mut self.nodes[n];
@@ -351,7 +351,7 @@ impl Cluster {
         let join = NodeJoin {
             token: None,
             node: id(n),
-            addr: addr(n),
+            addr: self.nodes[n].addr(),
             description: describe(n),
             availability: Availability::Active,
             wants,

@@ -146,7 +146,7 @@ impl Cluster {
                 return Some(format!("{n} {wrong}"));
             }
         }
-        if let Some(wrong) = self.wrong_managers(&view) {
+        if let Some(wrong) = self.wrong_managers(&view).or_else(|| self.wrong_tunnels()) {
             return Some(wrong);
         }
         let services = view.state().services();

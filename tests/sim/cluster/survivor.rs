@@ -5,7 +5,7 @@
 //! back, in reach of it, they are workers of the one cluster that there is. How
 //! it is to be asked for is kept to: all other managers are off then.
 
-use super::node::{addr, id};
+use super::node::id;
 use super::operators::{About, Operators, Promise};
 use super::{Cluster, Event};
 use skep_control::engine::{Input, Request, SwarmInit, View};
@@ -89,14 +89,18 @@ impl Cluster {
             node.executor.go_back();
         }
         let init = SwarmInit {
-            advertise_addr: addr(n).to_string(),
+            advertise_addr: self.nodes[n].addr().to_string(),
             force_new_cluster: true,
             ..SwarmInit::default()
         };
         let request = Request::SwarmInit(Box::new(init));
         let answer = self.ask(n, request, About::Other);
         assert!(answer.is_some(), "{n} does not go on alone");
-        self.input(n, Input::Moved(addr(n)));
+        let addr = self.nodes[n].addr();
+        if let Some(member) = &mut self.nodes[n].member {
+            member.addr = addr;
+        }
+        self.input(n, Input::Moved(addr));
         if let Some(engine) = &self.nodes[n].engine {
             self.operators.hold(&engine.view());
             self.operators.settle_as(&engine.view());
