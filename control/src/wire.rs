@@ -99,6 +99,10 @@ pub enum Kind {
     Frames,
     /// Both ways: a question about an image, then its answer. Gives way to all else.
     Image,
+    /// Both ways: messages of a lane that [has answers](Lane::has_answers). The other
+    /// end agrees with the same [`Hello`], and says on its half what it has to say on
+    /// that lane. Who does not know this kind is sent [`Lane::one_way`] instead.
+    Exchange(Lane),
 }
 
 impl Kind {
@@ -107,6 +111,7 @@ impl Kind {
         match self {
             Self::Join => true,
             Self::Messages(Lane::Consensus) => role == Some(NodeRole::Manager),
+            Self::Exchange(lane) => lane.has_answers() && role.is_some(),
             Self::Messages(_) | Self::Api | Self::File | Self::Frames | Self::Image => {
                 role.is_some()
             }
@@ -124,21 +129,41 @@ pub struct Hello {
 /// Streams beside each other, so that a snapshot holds up no probe. What is
 /// sent on one lane to one peer arrives in order, or not at all when the
 /// connection ends.
-///
-/// Each way has a stream of its own, also where there are answers, as to
-/// assignments, reports and digests: an answer is one more message, and nobody
-/// keeps a stream open for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lane {
     /// Between managers. When its queue is full the newest is dropped: the
     /// library sends again.
     Consensus,
-    /// Records and digests. When full, the newest is dropped: anti-entropy
+    /// News of records. When full, the newest is dropped: anti-entropy
     /// repairs it.
     Gossip,
     /// Assignments and reports. When full, the connection is closed: the
     /// sender begins anew from the whole.
     Control,
+    /// Anti-entropy: digests, and the records that they show to be missing, of which
+    /// no news waits for megabytes. When full, the newest is dropped: the next
+    /// comparison finds it.
+    Sync,
+}
+
+impl Lane {
+    /// Whether what is said on it is answered on it: its stream goes both ways.
+    pub fn has_answers(self) -> bool {
+        matches!(self, Self::Control | Self::Sync)
+    }
+
+    /// What its messages go on where they go one way; every version knows it.
+    pub fn one_way(self) -> Kind {
+        Kind::Messages(match self {
+            Self::Sync => Self::Gossip,
+            lane => lane,
+        })
+    }
+
+    /// Whether a message may come on it. Versions differ in what of gossip is sync.
+    pub fn carries(self, message: &Message) -> bool {
+        message.lane().one_way() == self.one_way()
+    }
 }
 
 /// Everything between engines, datagrams apart.
@@ -162,6 +187,9 @@ pub enum Message {
 
 /// Kinds of [`Message`] that this version knows.
 const MESSAGES: u32 = if cfg!(feature = "next") { 8 } else { 7 };
+
+/// Gossip's bytes begin with their kind; these are of comparisons and repairs.
+const SYNC_KINDS: std::ops::RangeInclusive<u8> = 1..=7;
 
 /// Why a frame is no message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,7 +244,10 @@ impl Message {
     pub fn lane(&self) -> Lane {
         match self {
             Self::Consensus(_) => Lane::Consensus,
-            Self::Gossip(_) => Lane::Gossip,
+            Self::Gossip(bytes) => match bytes.first() {
+                Some(kind) if SYNC_KINDS.contains(kind) => Lane::Sync,
+                _ => Lane::Gossip,
+            },
             Self::Assign(_)
             | Self::Bulletin(_)
             | Self::Report(_)

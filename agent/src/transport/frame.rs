@@ -78,7 +78,7 @@ impl fmt::Display for Fault {
             ),
             Self::Kind { version, number } => write!(
                 f,
-                "a stream of kind {number}, which version {version} has and this program's {VERSION} does not know"
+                "a stream of kind {number} in version {version}, which this older program, of version {VERSION}, does not know"
             ),
             Self::Message(kind) => Unread::Unknown(*kind).fmt(f),
             Self::Gone(why) => f.write_str(why),

@@ -42,6 +42,9 @@ pub(super) const ALIVE: Duration = Duration::from_millis(1500);
 pub(super) const FRAME_STALL: Duration = Duration::from_secs(15);
 /// Before a lane that the peer refused is tried again.
 pub(super) const REFUSED: Duration = Duration::from_secs(2);
+/// For a lane to get a stream both ways. When requests and terminals have taken them
+/// all, it goes one way.
+pub(super) const CROWDED: Duration = Duration::from_millis(500);
 /// A manager's judgement on a join goes through consensus.
 pub(super) const JOIN: Duration = Duration::from_secs(30);
 /// For a node to be reached when a stream to it is wanted.
@@ -82,14 +85,18 @@ pub(super) const SOCKET: libc::c_int = 1 << 20;
 
 // Counts a connection.
 
-/// One way, opened by the peer: three lanes, the large messages beside them,
+/// One way, opened by the peer: the lanes, the large messages beside them,
 /// and those of a lane that is moving over.
 pub(super) const STREAMS_ONE_WAY: u32 = 16;
-/// Both ways, opened by the peer: each is a request or somebody's terminal.
-pub(super) const STREAMS_BOTH_WAYS: u32 = 64;
-/// The same until it has opened one. QUIC keeps a place for each that may come,
-/// four kilobytes for all; most connections carry probes and nothing else.
-pub(super) const STREAMS_AT_FIRST: u32 = 4;
+/// Both ways, opened by the peer: those of lanes, and each other one is a request or
+/// somebody's terminal.
+pub(super) const STREAMS_BOTH_WAYS: u32 = EXCHANGES + 64;
+/// Lanes whose streams go both ways.
+pub(super) const EXCHANGES: u32 = 2;
+/// Both ways, until the peer has opened more than lanes need. QUIC keeps a place for
+/// each that may come, four kilobytes for all; most connections carry gossip and
+/// nothing else.
+pub(super) const STREAMS_AT_FIRST: u32 = EXCHANGES + 2;
 /// Of the parts of images among streams, which all have 0: they wait for
 /// whatever else is to be sent.
 pub(super) const IMAGE_PRIORITY: i32 = -1;

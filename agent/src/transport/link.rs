@@ -8,14 +8,15 @@ use super::limits;
 use super::peers::{Slot, superseded};
 use super::stream::{Held, Stream};
 use super::width::Width;
-use super::{Event, Shared, frames, join, socket, tls};
+use super::{Event, Shared, frames, join, lanes, socket, tls};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 use rustls::pki_types::CertificateDer;
 use skep_control::model::{NodeId, NodeRole};
-use skep_control::wire::{FRAME_MAX, Heard, Kind, Lane, Message, Peer, Unread};
+use skep_control::wire::{Heard, Kind, Lane, Peer};
 use smol::Timer;
 use smol::future::{or, zip};
 use smol::lock::{OnceCell, Semaphore};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -111,8 +112,11 @@ pub(super) struct Link {
     /// replaced waits for them.
     pub(super) streams: AtomicUsize,
     /// Frames that are large are read one at a time.
-    large_in: Semaphore,
-    large_out: Arc<Semaphore>,
+    pub(super) large_in: Semaphore,
+    pub(super) large_out: Arc<Semaphore>,
+    /// The own halves of lanes' streams that the other end has opened, until there
+    /// is something to say on them.
+    pub(super) answers: Mutex<BTreeMap<Lane, SendStream>>,
     /// Set when another connection takes over.
     pub(super) superseded: OnceCell<()>,
     pub(super) pulse: Mutex<Pulse>,
@@ -161,6 +165,7 @@ impl Link {
             streams: AtomicUsize::new(0),
             large_in: Semaphore::new(1),
             large_out: Arc::new(Semaphore::new(limits::LARGE_AT_ONCE)),
+            answers: Mutex::default(),
             superseded: OnceCell::new(),
             pulse: Mutex::default(),
             width: Mutex::default(),
@@ -218,7 +223,7 @@ impl Link {
     /// Asks the other end for a sign of life.
     pub(super) async fn is_alive(&self, patience: Duration) -> bool {
         let asked = async {
-            let mut stream = open_lane(self, Lane::Gossip).await?;
+            let mut stream = lanes::open_one_way(self, Lane::Gossip).await?;
             let _ = stream.finish();
             let arrived = stream.stopped().await;
             arrived.map_err(|e| Fault::Gone(e.to_string()))
@@ -230,8 +235,13 @@ impl Link {
         .await
     }
 
+    /// Closes it for a stream that is not for the peer's role.
+    fn forbid(&self, kind: Kind) {
+        self.accuse(&format!("a {:?} may not open {kind:?}", self.role));
+    }
+
     /// Closes it for what the peer did.
-    fn accuse(&self, why: &str) {
+    pub(super) fn accuse(&self, why: &str) {
         log::warn!(
             "node {} at {}: {why}; connection closed",
             self.node,
@@ -243,12 +253,10 @@ impl Link {
 
 /// Drives a connection to its end.
 pub(super) async fn run(shared: Arc<Shared>, slot: Arc<Slot>, link: Arc<Link>) {
+    let write = |lane| lanes::write(&shared, &slot, &link, lane);
     let writers = zip(
-        write_lane(&slot, &link, Lane::Consensus),
-        zip(
-            write_lane(&slot, &link, Lane::Gossip),
-            write_lane(&slot, &link, Lane::Control),
-        ),
+        zip(write(Lane::Consensus), write(Lane::Control)),
+        zip(write(Lane::Gossip), write(Lane::Sync)),
     );
     let readers = zip(
         accept_one_way(&shared, &link),
@@ -263,109 +271,6 @@ pub(super) async fn run(shared: Arc<Shared>, slot: Arc<Slot>, link: Arc<Link>) {
     };
     or(ended, work).await;
     shared.ended(&slot, &link).await;
-}
-
-/// Sends what waits on a lane, in order, while this connection is the one to
-/// use; then lets the next one go on once all of it has arrived.
-async fn write_lane(slot: &Slot, link: &Arc<Link>, lane: Lane) {
-    let _turn = slot.turn(lane).lock().await;
-    let mut stream = None;
-    while link.is_current() {
-        if !Kind::Messages(lane).may_open(Some(link.own_role)) {
-            // A node that was just promoted: the connection that says so is
-            // under way, and what waits goes there.
-            superseded(link).await;
-            continue;
-        }
-        let Some(next) = slot.pop(lane, link.version) else {
-            or(slot.rung(lane), superseded(link)).await;
-            continue;
-        };
-        if let Some(next) = send_beside(link, lane, next)
-            && let Err(fault) = write_one(link, lane, &mut stream, &next).await
-        {
-            if link.connection.close_reason().is_some() {
-                return;
-            }
-            log::warn!("node {}: {lane:?}: {fault}", link.node);
-            stream = None;
-            // It is not going to want the next one at once.
-            let pause = async {
-                Timer::after(limits::REFUSED).await;
-            };
-            or(pause, superseded(link)).await;
-        }
-    }
-    if let Some(mut stream) = stream
-        && stream.finish().is_ok()
-    {
-        let arrived = async {
-            let _ = stream.stopped().await;
-        };
-        or(arrived, async {
-            Timer::after(limits::LINGER).await;
-        })
-        .await;
-    }
-}
-
-async fn write_one(
-    link: &Link,
-    lane: Lane,
-    stream: &mut Option<SendStream>,
-    bytes: &[u8],
-) -> Result<(), Fault> {
-    if stream.is_none() {
-        // Boxed: it is done once, and each connection would keep room for it.
-        *stream = Some(Box::pin(open_lane(link, lane)).await?);
-    }
-    match stream {
-        Some(stream) => frame::write(stream, bytes).await,
-        None => Ok(()),
-    }
-}
-
-async fn open_lane(link: &Link, lane: Lane) -> Result<SendStream, Fault> {
-    let opened = link.connection.open_uni().await;
-    let mut stream = opened.map_err(|e| Fault::Gone(e.to_string()))?;
-    let priority = match lane {
-        Lane::Consensus => 2,
-        Lane::Control => 1,
-        Lane::Gossip => 0,
-    };
-    let _ = stream.set_priority(priority);
-    frame::write_hello(&mut stream, link.version, Kind::Messages(lane)).await?;
-    Ok(stream)
-}
-
-/// Sends a large message on a stream of its own, where order does not matter;
-/// gives it back when it must go with the others.
-fn send_beside(link: &Arc<Link>, lane: Lane, bytes: Vec<u8>) -> Option<Vec<u8>> {
-    /// Behind everything else.
-    const PRIORITY: i32 = -1;
-    if bytes.len() <= limits::LARGE || lane == Lane::Control {
-        return Some(bytes);
-    }
-    let Some(permit) = link.large_out.try_acquire_arc() else {
-        return Some(bytes);
-    };
-    let link = link.clone();
-    crate::threads::spawn(async move {
-        let _held = (permit, Held::new(link.clone()));
-        let sent = async {
-            let mut stream = open_lane(&link, lane).await?;
-            let _ = stream.set_priority(PRIORITY);
-            frame::write(&mut stream, &bytes).await?;
-            let _ = stream.finish();
-            let _ = stream.stopped().await;
-            Ok::<(), Fault>(())
-        };
-        if let Err(fault) = sent.await {
-            log::debug!("node {}: {lane:?}: {fault}", link.node);
-        }
-    })
-    .detach();
-    None
 }
 
 /// Closes a connection that was replaced, once nothing is under way on it.
@@ -390,90 +295,25 @@ async fn datagrams(shared: &Shared, link: &Link) {
 }
 
 async fn accept_one_way(shared: &Arc<Shared>, link: &Arc<Link>) {
-    while let Ok(stream) = link.connection.accept_uni().await {
+    while let Ok(mut stream) = link.connection.accept_uni().await {
         let (shared, link) = (shared.clone(), link.clone());
         crate::threads::spawn(async move {
-            let read = read_messages(&shared, &link, stream);
-            let gone = async {
-                link.connection.closed().await;
-            };
-            or(read, gone).await;
+            match frame::read_hello(&mut stream).await {
+                Ok(kind) if !kind.may_open(Some(link.role)) => link.forbid(kind),
+                Ok(Kind::Messages(lane)) => lanes::listen(&shared, &link, lane, stream),
+                Ok(kind) => link.accuse(&format!("{kind:?} is a stream both ways")),
+                Err(fault) => refuse(&link, None, &mut stream, fault),
+            }
         })
         .detach();
     }
 }
 
-/// Takes in what comes on a stream of one lane.
-async fn read_messages(shared: &Shared, link: &Link, mut stream: RecvStream) {
-    let lane = match frame::read_hello(&mut stream).await {
-        Ok(kind) if !kind.may_open(Some(link.role)) => {
-            let role = link.role;
-            return link.accuse(&format!("a {role:?} may not open {kind:?}"));
-        }
-        Ok(Kind::Messages(lane)) => lane,
-        Ok(kind) => return link.accuse(&format!("{kind:?} is a stream both ways")),
-        Err(fault) => return refuse(link, None, &mut stream, fault),
-    };
-    loop {
-        match read_message(link, lane, &mut stream).await {
-            Ok(None) => return,
-            Ok(Some(message)) if message.lane() != lane => {
-                return link.accuse(&format!("a message of another lane on {lane:?}"));
-            }
-            Ok(Some(message)) if !message.may_send(link.role) => {
-                let role = link.role;
-                return link.accuse(&format!("a {role:?} may not say that on {lane:?}"));
-            }
-            Ok(Some(message)) => {
-                let from = link.peer();
-                shared.hear(Heard::Received { from, message }).await;
-            }
-            // A later version says more than this one understands.
-            Err(fault @ Fault::Message(_)) => {
-                log::debug!("node {}: passed over {fault}", link.node);
-            }
-            Err(fault) => return refuse(link, None, &mut stream, fault),
-        }
-    }
-}
-
-async fn read_message(
-    link: &Link,
-    lane: Lane,
-    stream: &mut RecvStream,
-) -> Result<Option<Message>, Fault> {
-    let Some(length) = frame::read_length(stream).await? else {
-        return Ok(None);
-    };
-    let max = frame_max(link.role, lane);
-    if length > max {
-        return Err(Fault::TooLarge { bytes: length, max });
-    }
-    let _turn = match length > limits::LARGE_IN {
-        true => Some(link.large_in.acquire().await),
-        false => None,
-    };
-    let bytes = frame::read_body(stream, length).await?;
-    match Message::read(&bytes) {
-        Ok(message) => Ok(Some(message)),
-        Err(Unread::Unknown(kind)) => Err(Fault::Message(kind)),
-        Err(Unread::Garbage) => Err(Fault::Garbage("message")),
-    }
-}
-
-/// What one frame may have, by who says it and where.
-fn frame_max(role: NodeRole, lane: Lane) -> usize {
-    match (role, lane) {
-        (_, Lane::Gossip) => limits::GOSSIP_FRAME_MAX,
-        (NodeRole::Worker, _) => limits::WORKER_FRAME_MAX,
-        (NodeRole::Manager, _) => FRAME_MAX,
-    }
-}
-
 async fn accept_both_ways(shared: &Arc<Shared>, link: &Arc<Link>) {
-    let mut is_first = true;
+    let mut opened = 0_u32;
     while let Ok((send, receive)) = link.connection.accept_bi().await {
-        if std::mem::take(&mut is_first) {
+        opened = opened.saturating_add(1);
+        if opened == limits::EXCHANGES + 1 {
             let all = VarInt::from_u32(limits::STREAMS_BOTH_WAYS);
             link.connection.set_max_concurrent_bi_streams(all);
         }
@@ -490,6 +330,10 @@ async fn serve(
 ) {
     let held = Held::new(link.clone());
     match frame::read_hello(&mut receive).await {
+        Ok(kind) if !kind.may_open(Some(link.role)) => link.forbid(kind),
+        Ok(Kind::Exchange(lane)) => {
+            lanes::accept_exchange(shared, &link, lane, (send, receive)).await;
+        }
         Ok(Kind::Api) => {
             let stream = Stream::new(send, receive, held);
             let from = link.peer();
@@ -521,7 +365,12 @@ async fn serve(
 
 /// Ends a stream for what came on it, or the whole connection when no honest
 /// peer would have sent it.
-fn refuse(link: &Link, send: Option<&mut SendStream>, receive: &mut RecvStream, fault: Fault) {
+pub(super) fn refuse(
+    link: &Link,
+    send: Option<&mut SendStream>,
+    receive: &mut RecvStream,
+    fault: Fault,
+) {
     match fault {
         Fault::Gone(_) => {
             let _ = receive.stop(VarInt::from_u32(StreamCode::Gone as u32));

@@ -32,6 +32,7 @@ mod dial;
 mod frame;
 mod frames;
 mod join;
+mod lanes;
 mod limits;
 mod link;
 mod mdns;

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Lanes in the order of their variants.
-const LANES: usize = 3;
+const LANES: usize = 4;
 
 /// One node.
 pub(super) struct Slot {

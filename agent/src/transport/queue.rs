@@ -45,7 +45,7 @@ impl Queue {
         };
         if !has_place || self.frames.len() >= MESSAGES_MAX {
             return match lane {
-                Lane::Consensus | Lane::Gossip => Pushed::Dropped,
+                Lane::Consensus | Lane::Gossip | Lane::Sync => Pushed::Dropped,
                 Lane::Control => {
                     self.clear();
                     Pushed::Overflowed
@@ -93,6 +93,7 @@ mod tests {
         for (lane, end) in [
             (Lane::Consensus, Pushed::Dropped),
             (Lane::Gossip, Pushed::Dropped),
+            (Lane::Sync, Pushed::Dropped),
             (Lane::Control, Pushed::Overflowed),
         ] {
             let mut queue = Queue::default();

@@ -1,4 +1,5 @@
-//! What gossip says on its lane, and how it is read.
+//! What gossip says on its lanes, and how it is read. [`Say::Records`] up to
+//! [`Say::Down`] are sync, which `wire` tells by their numbers.
 //!
 //! **Invariant:** variants and fields are only added at the end; what cannot
 //! be read is dropped whole.
@@ -64,5 +65,31 @@ impl Say {
             return None;
         }
         postcard::from_bytes(bytes).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{Contact, Lane, Message};
+
+    #[test]
+    fn comparisons_and_repairs_have_a_lane_beside_that_of_news() {
+        let somebody = Identity::stranger(&Contact {
+            node: "n1".into(),
+            addr: "192.0.2.1:2377".parse().expect("an address"),
+        });
+        for (said, lane) in [
+            (Say::News(Vec::new()), Lane::Gossip),
+            (Say::Records(Vec::new()), Lane::Sync),
+            (Say::Root(0), Lane::Sync),
+            (Say::Down(Vec::new()), Lane::Sync),
+            (Say::Superseded(somebody), Lane::Gossip),
+        ] {
+            let message = Message::Gossip(said.bytes());
+            assert_eq!(message.lane(), lane, "{said:?}");
+            assert!(Lane::Gossip.carries(&message), "as older versions send it");
+            assert!(!Lane::Control.carries(&message));
+        }
     }
 }

@@ -121,7 +121,7 @@ fn a_newer_program_is_told_both_versions_and_stays_connected() {
             version: 1,
             number: 9,
         };
-        assert!(kind.to_string().contains("kind 9, which version 1 has"));
+        assert!(kind.to_string().contains("kind 9 in version 1, which"));
     });
 }
 

@@ -4,6 +4,7 @@ mod crossing;
 mod frames;
 mod hostile;
 mod joins;
+mod lanes;
 mod lasting;
 mod talking;
 
