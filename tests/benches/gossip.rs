@@ -1,9 +1,10 @@
-//! What a node says and hears of others while nothing happens, in clusters of
-//! several sizes under virtual time.
+//! What a node says and hears of others while nothing happens, and what it keeps
+//! of them, in clusters of several sizes under virtual time.
 
+use crate::plan::resident_mb;
 use crate::report::{Budget, Report};
-use skep_control::gossip::{Body, Gossip, Keys};
-use skep_control::model::{Millis, NodeId};
+use skep_control::gossip::{Body, Endpoint, Gossip, Keys};
+use skep_control::model::{Address, Millis, NodeId, TaskState};
 use skep_control::wire::Contact;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,8 +18,15 @@ const WAY_MS: u64 = 2;
 const SETTLED_MS: u64 = 120_000;
 /// As long as a connection lasts that nobody uses.
 const IDLE_SECONDS: u64 = 600;
+/// On each node, where memory is measured.
+const TASKS: u64 = 20;
 
 pub(crate) fn measure(report: &mut Report) {
+    // First, and the smaller first: what a process has given back it uses again.
+    for count in [50, 500] {
+        let what = format!("memory of gossip, each of {count} simulated nodes with {TASKS} tasks");
+        report.row(&what, "MB", kept(count), None, Budget::None);
+    }
     for count in [5, 50, 500] {
         let what = format!("gossip while idle, both ways, each of {count} simulated nodes");
         let (bytes, partners) = idle(count);
@@ -35,10 +43,7 @@ pub(crate) fn measure(report: &mut Report) {
 
 /// Bytes a second of each node, and how many others it talks to.
 fn idle(count: usize) -> (f64, f64) {
-    let mut swarm = Swarm::of(count);
-    swarm.run(SETTLED_MS);
-    let knows_all = |node: &Node| node.gossip.members().count() + 1 == count;
-    assert!(swarm.nodes.iter().all(knows_all), "some are not known");
+    let mut swarm = Swarm::settled(count, &Body::default());
     let before = swarm.bytes;
     swarm.pairs.clear();
     swarm.run(IDLE_SECONDS * 1_000);
@@ -46,6 +51,33 @@ fn idle(count: usize) -> (f64, f64) {
     let bytes = 2 * (swarm.bytes - before);
     let each = |all: usize| all as f64 / count as f64;
     (each(bytes) / IDLE_SECONDS as f64, each(swarm.pairs.len()))
+}
+
+/// Megabytes that each node has taken, also what it took only for a while.
+fn kept(count: usize) -> f64 {
+    let endpoints = (0..TASKS).map(|slot| {
+        let id = format!("{slot:0>25}");
+        let endpoint = Endpoint {
+            service: id.as_str().into(),
+            slot,
+            state: TaskState::Running,
+            container: "c".repeat(64).into(),
+            addresses: vec![Address {
+                network: id.as_str().into(),
+                ip: [10, 0, 1, 2].into(),
+                prefix_len: 16,
+            }],
+            ..Endpoint::default()
+        };
+        (id.into(), endpoint)
+    });
+    let body = Body {
+        endpoints: endpoints.collect(),
+        ..Body::default()
+    };
+    let before = resident_mb();
+    let _swarm = Swarm::settled(count, &body);
+    (resident_mb() - before) / count as f64
 }
 
 struct Node {
@@ -91,8 +123,8 @@ impl Keys for Mark {
 }
 
 impl Swarm {
-    /// All greet the first.
-    fn of(count: usize) -> Self {
+    /// All say that of themselves, have greeted the first, and know each other.
+    fn settled(count: usize, body: &Body) -> Self {
         let now = Millis(1_000);
         let nodes = (0..count).map(|n| {
             let contact = Contact {
@@ -124,10 +156,15 @@ impl Swarm {
         let first = swarm.nodes[0].contact.clone();
         for n in 0..count {
             swarm.act(n, |gossip, now| {
-                gossip.set_own(now, Body::default());
+                gossip.set_own(now, body.clone());
                 gossip.announce(now, &first);
             });
         }
+        swarm.run(SETTLED_MS);
+        let knows_all = |of: &Node| {
+            of.gossip.members().count() + 1 == count && of.gossip.records().count() == count
+        };
+        assert!(swarm.nodes.iter().all(knows_all), "some are not known");
         swarm
     }
 
