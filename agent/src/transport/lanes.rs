@@ -126,7 +126,13 @@ async fn open_exchange(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Op
             false => Err(Fault::Garbage("hello")),
         }
     };
-    match agreed.await {
+    // The next connection waits for this lane, and nobody may be there any more.
+    let overdue = async {
+        superseded(link).await;
+        Timer::after(limits::LINGER).await;
+        Err(Fault::Gone("no answer".into()))
+    };
+    match or(agreed, overdue).await {
         Ok((send, receive)) => {
             listen(shared, link, lane, receive);
             Some(send)
