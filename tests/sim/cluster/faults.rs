@@ -107,7 +107,7 @@ impl Cluster {
         self.operators.forget_asked(n);
     }
 
-    fn isolate(&mut self, n: usize) {
+    pub(super) fn isolate(&mut self, n: usize) {
         self.note(format!("{n} is alone"));
         for other in 0..self.nodes.len() {
             self.cut(n, other);

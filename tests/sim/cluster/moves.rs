@@ -31,9 +31,8 @@ impl Cluster {
             self.note(format!("{n} is at {} now", self.nodes[n].addr()));
             let after = self.chance.below(LOOK_MS);
             self.after(after, Event::Follow(n));
+            self.isolate(n);
             for other in all.clone().filter(|other| *other != n) {
-                self.cut(n, other);
-                self.cut(other, n);
                 let after = self.chance.below(SEARCH_MS);
                 self.after(after, Event::Found(n, other));
             }
