@@ -29,9 +29,16 @@ const ASK_TICKS: usize = 3;
 const TERMS_NEVER_REACHED: u64 = 1 << 32;
 
 /// A term that nobody has reached; `word` is random.
-pub(super) fn term_ahead(term: u64, word: u32) -> u64 {
+fn term_ahead(term: u64, word: u32) -> u64 {
     let ahead = TERMS_NEVER_REACHED + u64::from(word);
     term.saturating_add(ahead)
+}
+
+/// The term of a member that goes on alone. The others may have gone ahead without
+/// it, and a node that followed one of them hears no leader of an earlier term: so
+/// it is beyond a hundred such leaps.
+pub(super) fn term_forced(term: u64, word: u32) -> u64 {
+    term_ahead(term.saturating_add(256 * TERMS_NEVER_REACHED), word)
 }
 
 /// Between members.
@@ -288,5 +295,16 @@ impl Greeter {
     fn fresh(&mut self) -> u32 {
         self.nonces = self.nonces.wrapping_add(1).max(1);
         self.nonces
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_goes_on_alone_is_beyond_those_who_went_ahead_without_it() {
+        let others = (0..100).fold(7, |term, _| term_ahead(term, u32::MAX));
+        assert!(term_forced(7, 0) > others);
     }
 }
