@@ -64,6 +64,14 @@ fn main() -> ExitCode {
     }
 }
 
+/// Fails a test that needs root, so that it cannot pass without having run.
+#[cfg(test)]
+#[track_caller]
+fn require_root() {
+    let is_root = rustix::process::geteuid().is_root();
+    assert!(is_root, "this test needs root: run it with sudo");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

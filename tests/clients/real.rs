@@ -1,17 +1,16 @@
 //! Stack files of other projects: printed, deployed and refused as by Docker's
 //! client, and run.
 //!
-//! They are read where they lie: in the folder that `SKEP_STACKS` names, or in
-//! `shared/corpus` beside the checkout. What they were printed as is in its
-//! `expected`.
+//! The files are not part of this repository, so these tests are ignored unless
+//! `tests/run` finds them. `SKEP_STACKS` names their directory, whose `expected`
+//! holds the output of `docker stack config` for each.
 
 use crate::stacks::{config, printed};
 use serde_json::{Value, json};
 use skep_control::compose::{self, File, Stack, Surroundings};
-use skep_tests::{Board, Client, Ran, root, run, until};
+use skep_tests::{Board, Client, Ran, run, until};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// What they were printed with.
@@ -83,17 +82,17 @@ const CONTENT: [&str; 14] = [
 /// The option of an overlay that tells which number it was given.
 const VXLAN_ID: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// The folder of real stack files, if there is one.
-fn real_files() -> Option<PathBuf> {
-    let named = std::env::var_os("SKEP_STACKS").map(PathBuf::from);
-    let folder = named.unwrap_or_else(|| root().join("../shared/corpus"));
-    if !folder.join("expected").is_dir() {
-        // Past the test runner, which keeps what a test that passes says.
-        let told = "no real stack files were tried: SKEP_STACKS names their folder\n";
-        drop(std::io::stderr().write_all(told.as_bytes()));
-        return None;
-    }
-    Some(folder.canonicalize().expect("the folder is there"))
+/// The directory of stack files.
+fn real_files() -> PathBuf {
+    let directory = std::env::var_os("SKEP_STACKS").expect("SKEP_STACKS is not set");
+    let directory = fs::canonicalize(directory).expect("SKEP_STACKS names a directory");
+    let shown = directory.display();
+    assert!(
+        directory.join("expected").is_dir(),
+        "{shown} has no `expected`"
+    );
+    assert!(!stacks(&directory).is_empty(), "{shown} has no stack files");
+    directory
 }
 
 /// What makes each stack: its name under `expected`, and its files.
@@ -116,10 +115,9 @@ fn stacks(folder: &Path) -> Vec<(String, Vec<String>)> {
 }
 
 #[test]
+#[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_are_printed_as_dockers_client_prints_them() {
-    let Some(folder) = real_files() else {
-        return;
-    };
+    let folder = real_files();
     let above = format!(
         "{}/",
         folder.parent().expect("it lies in another").display()
@@ -159,10 +157,9 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
 /// Both clients deploy each on a swarm whose only node takes no task: what is
 /// asked for is compared, and no image is needed.
 #[test]
+#[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_become_the_services_that_dockers_client_makes() {
-    let Some(real) = real_files() else {
-        return;
-    };
+    let real = real_files();
     let board = Board::start("real");
     board.docker(&["swarm", "init"]).ok();
     let drain = ["node", "update", "--availability", "drain", "real"];
@@ -208,10 +205,9 @@ fn real_files_become_the_services_that_dockers_client_makes() {
 /// Nobody here has their images: in the place of each is one that only waits,
 /// whatever it is told to do.
 #[test]
+#[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_run_with_stand_ins_for_their_images() {
-    let Some(real) = real_files() else {
-        return;
-    };
+    let real = real_files();
     let board = Board::start("real");
     board.load("busybox");
     board.docker(&["swarm", "init"]).ok();
@@ -228,6 +224,7 @@ fn real_files_run_with_stand_ins_for_their_images() {
     copy(&real, &folder);
     let mut stacks = stacks(&folder);
     stacks.retain(|(name, _)| CONTENT.iter().any(|end| name.ends_with(end)));
+    assert!(!stacks.is_empty(), "SKEP_STACKS has none of {CONTENT:?}");
     for (name, files) in stacks {
         let stack = read(&folder, &files).expect("it can be read");
         for service in stack.services.values() {

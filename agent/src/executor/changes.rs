@@ -147,9 +147,7 @@ mod tests {
     /// Needs root: only it may set overlay's marks.
     #[test]
     fn a_folder_that_was_replaced_shows_what_is_gone() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        crate::require_root();
         let base = std::env::temp_dir().join(format!("skep-changes-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
         for file in [

@@ -166,9 +166,7 @@ mod tests {
     /// Needs root: only it may set overlay's marks.
     #[test]
     fn overlays_marks_are_told_as_a_layers() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        crate::require_root();
         let base = std::env::temp_dir().join(format!("skep-commit-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
         fs::create_dir_all(base.join("new")).expect("makes");

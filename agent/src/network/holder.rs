@@ -203,10 +203,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let socket = waiting(Protocol::Tcp).remove(&port);
         assert!(socket.is_some());
-        let Ok(mut found) = listening() else {
-            // A kernel without `tcp_diag`.
-            return;
-        };
+        let mut found = listening().expect("this test needs a kernel with tcp_diag");
         assert_eq!(found.remove(&port), socket);
     }
 

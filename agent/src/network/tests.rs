@@ -174,10 +174,7 @@ impl Drop for Lab {
 
 /// Runs a test on a thread that is alone in a new namespace.
 fn lab(test: impl FnOnce(&mut Lab) + Send) {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: network namespaces need root");
-        return;
-    }
+    crate::require_root();
     let run = move || test(&mut enter());
     let done = std::thread::scope(|scope| scope.spawn(run).join());
     if let Err(panic) = done {

@@ -190,14 +190,11 @@ mod tests {
     /// The kernel takes the program; needs root and a version 2 mount.
     #[test]
     fn the_kernel_accepts_it() {
-        let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
-        let Some(root) = roots
-            .iter()
+        crate::require_root();
+        let root = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]
+            .into_iter()
             .find(|r| Path::new(r).join("cgroup.controllers").exists())
-            .filter(|_| rustix::process::geteuid().is_root())
-        else {
-            return;
-        };
+            .expect("this test needs a mounted cgroup v2 hierarchy");
         let folder = Path::new(root).join(format!("skep-devices-{}", std::process::id()));
         std::fs::create_dir(&folder).unwrap();
         let fd = std::fs::File::open(&folder).unwrap().into();

@@ -199,9 +199,7 @@ mod tests {
     /// Needs root; mounts only in a namespace of the test's own thread.
     #[test]
     fn many_layers_mount_by_both_ways() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        crate::require_root();
         let base = std::env::temp_dir().join(format!("skep-rootfs-{}", std::process::id()));
         let done = std::thread::spawn({
             let base = base.clone();

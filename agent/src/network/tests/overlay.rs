@@ -62,10 +62,7 @@ impl Drop for Node {
 /// Two nodes, `one` at 192.0.2.1 and `two` at 192.0.2.2, with IPv6 as well,
 /// and a wire that carries `mtu` bytes.
 pub(super) fn two_nodes(mtu: u32, test: impl FnOnce(&Node, &Node)) {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: network namespaces need root");
-        return;
-    }
+    crate::require_root();
     let (one, two) = (Node::new(), Node::new());
     let there = two.namespace.as_raw_fd();
     one.run(move |_| {

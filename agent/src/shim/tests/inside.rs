@@ -7,9 +7,7 @@ fn the_inside_is_confined() {
     let script = "cat /proc/self/status; cat /proc/self/cgroup; id; pwd; env; hostname; ls /proc/self/fd; mount; \
                   touch /proc/sys/kernel/msgmax; hostname boo; unshare -m true; \
                   mknod /tmp/sda b 8 0 && dd if=/tmp/sda count=1 of=/dev/null; echo end";
-    let Some(mut lab) = lab(&["sh", "-c", script]) else {
-        return;
-    };
+    let mut lab = lab(&["sh", "-c", script]);
     let create = &mut lab.launch.inputs.create;
     create.config.env = vec!["COLOUR=blue".to_owned()];
     create.config.working_dir = "/made/here".to_owned();
@@ -61,9 +59,7 @@ fn the_inside_is_confined() {
 fn users_limits_and_options_hold() {
     let script = "id; cat /proc/self/status; touch /x; cat /data/file; touch /data/y; \
                   ulimit -n; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; mount";
-    let Some(mut lab) = lab(&["sh", "-c", script]) else {
-        return;
-    };
+    let mut lab = lab(&["sh", "-c", script]);
     std::fs::create_dir(lab.base.join("data")).unwrap();
     std::fs::write(lab.base.join("data/file"), "from the host\n").unwrap();
     lab.launch.inputs.mounts.push(oci::BindMount {
@@ -112,9 +108,7 @@ fn users_limits_and_options_hold() {
 
 #[test]
 fn dockers_smallest_memory_is_enough_to_start() {
-    let Some(mut lab) = lab(&["echo", "small"]) else {
-        return;
-    };
+    let mut lab = lab(&["echo", "small"]);
     lab.launch.inputs.create.host.memory = 6 << 20;
     let (record, out) = lab.run();
     assert_eq!((record.code, out.as_str()), (0, "small\n"));
@@ -122,12 +116,11 @@ fn dockers_smallest_memory_is_enough_to_start() {
 
 #[test]
 fn a_container_may_have_one_process_and_no_more() {
-    let Some(mut lab) = lab(&["sh", "-c", "echo one; (echo two); echo three"]) else {
-        return;
-    };
-    if !cgroup::machine().pids {
-        return;
-    }
+    let mut lab = lab(&["sh", "-c", "echo one; (echo two); echo three"]);
+    assert!(
+        cgroup::machine().pids,
+        "this test needs the pids controller"
+    );
     lab.launch.inputs.create.host.pids_limit = Some(1);
     let (record, out) = lab.run();
     assert_eq!((record.code, out.as_str()), (2, "one\n"));
@@ -135,12 +128,11 @@ fn a_container_may_have_one_process_and_no_more() {
 
 #[test]
 fn memory_kills_are_named() {
-    let Some(mut lab) = lab(&["tail", "/dev/zero"]) else {
-        return;
-    };
-    if !cgroup::machine().memory {
-        return;
-    }
+    let mut lab = lab(&["tail", "/dev/zero"]);
+    assert!(
+        cgroup::machine().memory,
+        "this test needs the memory controller"
+    );
     lab.launch.inputs.create.host.memory = 16 << 20;
     lab.launch.inputs.create.host.memory_swap = 16 << 20;
     let (record, _) = lab.run();
@@ -152,12 +144,11 @@ fn memory_kills_are_named() {
 
 #[test]
 fn limits_show_change_and_are_counted() {
-    let Some(mut lab) = lab(&["sh", "-c", "while :; do sleep 0.05; done"]) else {
-        return;
-    };
-    if !cgroup::machine().memory {
-        return;
-    }
+    let mut lab = lab(&["sh", "-c", "while :; do sleep 0.05; done"]);
+    assert!(
+        cgroup::machine().memory,
+        "this test needs the memory controller"
+    );
     lab.launch.inputs.create.host.memory = 64 << 20;
     let cgroup = lab.launch.inputs.cgroup_path.clone();
     smol::future::block_on(async {
@@ -189,9 +180,7 @@ fn limits_show_change_and_are_counted() {
 
 #[test]
 fn a_weight_that_no_disk_scheduler_takes_is_a_warning() {
-    let Some(mut lab) = lab(&["sleep", "60"]) else {
-        return;
-    };
+    let mut lab = lab(&["sleep", "60"]);
     lab.launch.inputs.create.host.blkio_weight = 300;
     let folder = cgroup::folder(&lab.launch.inputs.cgroup_path, "blkio");
     let shim = lab.start();
@@ -216,15 +205,24 @@ fn a_weight_that_no_disk_scheduler_takes_is_a_warning() {
 /// not, stands for a board without the memory controller.
 #[test]
 fn version_two_without_controllers_works_too() {
-    if cgroup::machine().cgroup_v2 || !rustix::process::geteuid().is_root() {
-        return;
-    }
-    let script = "mount -t cgroup2 none /sys/fs/cgroup && exec \"$0\" shim::tests";
+    crate::require_root();
+    let script =
+        "umount -l /sys/fs/cgroup && mount -t cgroup2 none /sys/fs/cgroup && exec \"$0\" \"$@\"";
+    // This test itself, and those that need a controller.
+    let skipped = [
+        "version_two_without_controllers_works_too",
+        "a_container_may_have_one_process_and_no_more",
+        "memory_kills_are_named",
+        "limits_show_change_and_are_counted",
+    ];
     let ran = std::process::Command::new("unshare")
         .args(["-m", "sh", "-c", script])
         .arg(std::env::current_exe().unwrap())
+        .arg("shim::tests")
+        .args(skipped.map(|name| format!("--skip={name}")))
         .output()
         .unwrap();
-    let told = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success(), "{told}");
+    let output = String::from_utf8_lossy(&ran.stdout);
+    assert!(ran.status.success(), "{output}");
+    assert!(!output.contains(" 0 passed"), "{output}");
 }

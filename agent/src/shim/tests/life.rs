@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn codes_and_streams_come_through() {
-    let Some(lab) = lab(&["sh", "-c", "echo out; echo err >&2; exit 7"]) else {
-        return;
-    };
+    let lab = lab(&["sh", "-c", "echo out; echo err >&2; exit 7"]);
     let (record, out) = lab.run();
     assert_eq!(
         (record.code, record.signal, record.oom_killed),
@@ -30,9 +28,7 @@ fn codes_and_streams_come_through() {
 #[test]
 fn a_program_for_another_machine_ends_with_dockers_code_and_says_why() {
     use std::os::unix::fs::PermissionsExt;
-    let Some(lab) = lab(&["/bin/text"]) else {
-        return;
-    };
+    let lab = lab(&["/bin/text"]);
     let program = lab.base.join("layer/bin/text");
     std::fs::set_permissions(program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let (record, _) = lab.run();
@@ -55,7 +51,7 @@ fn what_cannot_start_says_why_in_dockers_words() {
         ),
         ("/bin/text", 126, "exec: \"/bin/text\": permission denied"),
     ] {
-        let Some(lab) = lab(&[command]) else { return };
+        let lab = lab(&[command]);
         let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
             .err()
             .unwrap();
@@ -68,7 +64,7 @@ fn what_cannot_start_says_why_in_dockers_words() {
                 .is_none()
         );
     }
-    let Some(mut lab) = lab(&["sh"]) else { return };
+    let mut lab = lab(&["sh"]);
     lab.launch.inputs.create.config.user = "ghost".to_owned();
     let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
         .err()
@@ -81,7 +77,7 @@ fn what_cannot_start_says_why_in_dockers_words() {
 
 #[test]
 fn a_file_that_is_mounted_onto_a_folder_is_named() {
-    let Some(mut lab) = lab(&["sh"]) else { return };
+    let mut lab = lab(&["sh"]);
     let source = lab.base.join("layer/etc/passwd");
     lab.launch.inputs.mounts.push(oci::BindMount {
         source: source.clone(),
@@ -137,7 +133,7 @@ fn a_value_that_the_kernel_refuses_is_named() {
         (size, "size=many"),
         (folder, "\"/etc/passwd\": not a directory"),
     ] {
-        let Some(mut lab) = lab(&["sh"]) else { return };
+        let mut lab = lab(&["sh"]);
         ask(&mut lab.launch.inputs.create);
         let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
             .err()
@@ -148,13 +144,11 @@ fn a_value_that_the_kernel_refuses_is_named() {
 
 #[test]
 fn a_new_agent_finds_the_container_again() {
-    let Some(lab) = lab(&[
+    let lab = lab(&[
         "sh",
         "-c",
         "trap 'exit 9' TERM; while :; do sleep 0.1; done",
-    ]) else {
-        return;
-    };
+    ]);
     smol::future::block_on(async {
         let kept = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = kept.local_addr().unwrap();
@@ -191,9 +185,7 @@ fn a_new_agent_finds_the_container_again() {
 fn a_listener_is_kept_for_the_next_agent_and_from_the_container() {
     use std::io::{Read, Write};
     use std::os::unix::net::{UnixListener, UnixStream};
-    let (Some(one), Some(mut two)) = (lab(&["sleep", "60"]), lab(&["sleep", "60"])) else {
-        return;
-    };
+    let (one, mut two) = (lab(&["sleep", "60"]), lab(&["sleep", "60"]));
     two.launch.run_dir.clone_from(&one.launch.run_dir);
     let path = one.base.join("api");
     let listener = UnixListener::bind(&path).unwrap();
@@ -233,9 +225,7 @@ fn a_listener_is_kept_for_the_next_agent_and_from_the_container() {
 
 #[test]
 fn a_container_starts_again_whose_shim_was_killed() {
-    let Some(lab) = lab(&["sleep", "60"]) else {
-        return;
-    };
+    let lab = lab(&["sleep", "60"]);
     let control = lab.start().dial().unwrap();
     let shim = rustix::net::sockopt::socket_peercred(&control).unwrap().pid;
     rustix::process::kill_process(shim, rustix::process::Signal::KILL).unwrap();
@@ -252,9 +242,7 @@ fn a_container_starts_again_whose_shim_was_killed() {
 
 #[test]
 fn a_paused_container_waits_and_can_be_killed() {
-    let Some(lab) = lab(&["sh", "-c", "while :; do echo tick; sleep 0.01; done"]) else {
-        return;
-    };
+    let lab = lab(&["sh", "-c", "while :; do echo tick; sleep 0.01; done"]);
     let cgroup = lab.launch.inputs.cgroup_path.clone();
     smol::future::block_on(async {
         let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
@@ -287,9 +275,7 @@ fn a_paused_container_waits_and_can_be_killed() {
 
 #[test]
 fn no_line_of_a_fast_container_is_lost() {
-    let Some(lab) = lab(&["seq", "1", "50000"]) else {
-        return;
-    };
+    let lab = lab(&["seq", "1", "50000"]);
     let (record, out) = lab.run();
     assert_eq!(record.code, 0);
     let lines: Vec<&str> = out.lines().collect();
@@ -304,13 +290,11 @@ fn no_line_of_a_fast_container_is_lost() {
 
 #[test]
 fn followers_see_all_and_end_with_the_run() {
-    let Some(lab) = lab(&[
+    let lab = lab(&[
         "sh",
         "-c",
         "for i in 1 2 3 4 5; do echo $i; sleep 0.02; done",
-    ]) else {
-        return;
-    };
+    ]);
     smol::future::block_on(async {
         let select = logs::Select {
             stdout: true,
@@ -330,9 +314,7 @@ fn followers_see_all_and_end_with_the_run() {
 #[test]
 fn a_container_whose_lease_nobody_renews_is_stopped() {
     let script = "trap 'exit 9' TERM; while :; do sleep 0.1; done";
-    let Some(mut lab) = lab(&["sh", "-c", script]) else {
-        return;
-    };
+    let mut lab = lab(&["sh", "-c", script]);
     let file = lab.base.join("lease");
     let until = crate::shim::lease::now() + 3_000;
     std::fs::write(&file, until.to_string()).unwrap();

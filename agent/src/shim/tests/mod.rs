@@ -1,6 +1,6 @@
 //! Real containers on this machine: made from a busybox root, checked from
-//! the inside. Only root can make them: they are passed over for others. A
-//! static busybox must be there; `tests/run` installs it.
+//! the inside. The tests fail without root or a static busybox, which
+//! `tests/run` installs.
 
 mod inside;
 mod life;
@@ -43,11 +43,8 @@ struct Lab {
     launch: Launch,
 }
 
-/// `None` for who is not root.
-fn lab(command: &[&str]) -> Option<Lab> {
-    if !rustix::process::geteuid().is_root() {
-        return None;
-    }
+fn lab(command: &[&str]) -> Lab {
+    crate::require_root();
     let busybox = ["/bin/busybox", "/usr/bin/busybox"]
         .into_iter()
         .find(|b| Path::new(b).exists())
@@ -105,7 +102,7 @@ fn lab(command: &[&str]) -> Option<Lab> {
         waiting: Vec::new(),
         lease: None,
     };
-    Some(Lab { base, launch })
+    Lab { base, launch }
 }
 
 impl Drop for Lab {

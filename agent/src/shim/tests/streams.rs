@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn attach_carries_stdin_and_both_outputs() {
-    let Some(mut lab) = lab(&["sh", "-c", "cat; echo done >&2"]) else {
-        return;
-    };
+    let mut lab = lab(&["sh", "-c", "cat; echo done >&2"]);
     lab.launch.inputs.create.config.open_stdin = true;
     lab.launch.inputs.create.config.stdin_once = true;
     smol::future::block_on(async {
@@ -37,9 +35,7 @@ fn attach_carries_stdin_and_both_outputs() {
 
 #[test]
 fn however_many_stay_attached_it_can_be_stopped() {
-    let Some(lab) = lab(&["sleep", "60"]) else {
-        return;
-    };
+    let lab = lab(&["sleep", "60"]);
     smol::future::block_on(async {
         let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
         let mut staying = Vec::new();
@@ -53,9 +49,7 @@ fn however_many_stay_attached_it_can_be_stopped() {
 
 #[test]
 fn who_waited_for_the_start_misses_nothing() {
-    let Some(mut lab) = lab(&["echo", "first"]) else {
-        return;
-    };
+    let mut lab = lab(&["echo", "first"]);
     lab.launch.waiting = vec![
         BOTH,
         Attach {
@@ -77,13 +71,11 @@ fn who_waited_for_the_start_misses_nothing() {
 
 #[test]
 fn a_terminal_has_a_size_and_one_stream() {
-    let Some(mut lab) = lab(&[
+    let mut lab = lab(&[
         "sh",
         "-c",
         "sleep 0.2; tty; echo mine >/dev/pts/0; stty size; read line; stty size; echo got $line >&2; exit 5",
-    ]) else {
-        return;
-    };
+    ]);
     let create = &mut lab.launch.inputs.create;
     create.config.tty = true;
     create.config.open_stdin = true;
@@ -120,9 +112,7 @@ async fn exec(shim: &Shim, spec: ExecSpec) -> (i32, Vec<Chunk>) {
 
 #[test]
 fn execs_join_and_are_confined_too() {
-    let Some(mut lab) = lab(&["sleep", "60"]) else {
-        return;
-    };
+    let mut lab = lab(&["sleep", "60"]);
     lab.launch.inputs.create.config.env = vec!["A=1".to_owned()];
     smol::future::block_on(async {
         let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
