@@ -23,7 +23,6 @@ mod replay;
 
 use alone::Board;
 use chance::Chance;
-use replay::Plain;
 
 /// Tells of what happened when the story ends badly.
 struct Told<'a>(&'a std::cell::RefCell<Board>);
@@ -43,12 +42,8 @@ impl Drop for Told<'_> {
 
 #[test]
 fn faults_lose_nothing_and_end_in_what_is_wanted() {
-    let plain = Plain {
-        fixed: 110,
-        fresh: 55,
-    };
     let test = "faults_lose_nothing_and_end_in_what_is_wanted";
-    replay::all(test, plain, |seed| {
+    replay::all(test, 165, |seed| {
         replay::twice(seed, || {
             let board = std::cell::RefCell::new(Board::new(Chance::new(seed)));
             let _told = Told(&board);

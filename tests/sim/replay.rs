@@ -1,23 +1,26 @@
-//! Which worlds are tried, and how one is tried again.
+//! Chooses the seeds of a simulation run, and replays one.
 //!
-//! A plain run tries the same seeds each time and some that nobody has tried:
-//! `SIM_FRESH` (any number; `tests/run sim` takes the time) says where those
-//! begin. A world is its seed: `SIM_SEED=n` tries that one alone, `SIM_SEEDS=n`
-//! (`tests/run sim --seeds n`) so many of each kind, from 0 on.
+//! By default a test runs a fixed range of seeds and those in `seeds.txt`.
+//!
+//! | variable | seeds |
+//! |---|---|
+//! | `SIM_SEED=n` | only `n` |
+//! | `SIM_SEEDS=n` | `0..n` |
+//! | `SIM_FRESH=n` | the default ones, and a further range that starts at `n` |
+//!
+//! A fresh seed that fails is appended to `seeds.txt`, to be committed with
+//! the fix.
 
 use std::fmt::Debug;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How many of each kind a plain run tries.
-#[derive(Clone, Copy)]
-pub(crate) struct Plain {
-    /// The same each time.
-    pub(crate) fixed: u64,
-    /// Never tried before; none without `SIM_FRESH`.
-    pub(crate) fresh: u64,
-}
+const SEEDS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/sim/seeds.txt");
 
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
@@ -25,43 +28,64 @@ fn number(name: &str) -> Option<u64> {
     Some(number.unwrap_or_else(|e| panic!("{name}={text} is no number: {e}")))
 }
 
-/// The seeds of this run.
-fn seeds(plain: Plain) -> Vec<u64> {
-    if let Some(seed) = number("SIM_SEED") {
-        return vec![seed];
-    }
-    if let Some(wanted) = number("SIM_SEEDS") {
-        return (0..wanted).collect();
-    }
-    let fresh = number("SIM_FRESH");
-    let fresh = fresh.map_or(0..0, |first| first..first.saturating_add(plain.fresh));
-    (0..plain.fixed).chain(fresh).collect()
+fn saved_seeds(file: &Path) -> Vec<u64> {
+    let text = fs::read_to_string(file).expect("seeds.txt can be read");
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    let parse = |line: &str| line.parse().expect("seeds.txt has one number per line");
+    lines.map(parse).collect()
 }
 
-/// Tells the story of every seed, on every processor. The first that goes
-/// wrong is named, with the command that tells it again.
-pub(crate) fn all(test: &str, plain: Plain, story: impl Fn(u64) + Sync) {
-    let seeds = seeds(plain);
+/// Appends `seed` unless it is already in the file.
+fn save_seed(file: &Path, seed: u64) {
+    static LOCK: Mutex<()> = Mutex::new(());
+    let _guard = LOCK.lock().unwrap();
+    if !saved_seeds(file).contains(&seed) {
+        let mut file = OpenOptions::new().append(true).open(file).unwrap();
+        writeln!(file, "{seed}").unwrap();
+    }
+}
+
+/// Runs `scenario` for `count` fixed seeds, or for those that the environment
+/// selects, and fails with the command that replays each failed seed.
+pub(crate) fn all(test: &str, count: u64, scenario: impl Fn(u64) + Sync) {
+    let file = Path::new(SEEDS_FILE);
+    let (fixed, fresh) = match (number("SIM_SEED"), number("SIM_SEEDS")) {
+        (Some(seed), _) => (vec![seed], None),
+        (None, Some(count)) => ((0..count).collect(), None),
+        (None, None) => (
+            (0..count).chain(saved_seeds(file)).collect(),
+            number("SIM_FRESH").map(|first| first..first.saturating_add(count)),
+        ),
+    };
+    let failed = run(fixed, fresh.unwrap_or(0..0), file, scenario);
+    let replay = |seed| format!("SIM_SEED={seed} tests/run sim\n");
+    let commands: String = failed.iter().map(replay).collect();
+    assert!(failed.is_empty(), "{test} failed; replay with\n{commands}");
+}
+
+/// Runs the seeds on all processors and returns those that failed.
+fn run(fixed: Vec<u64>, fresh: Range<u64>, file: &Path, scenario: impl Fn(u64) + Sync) -> Vec<u64> {
+    let seeds: Vec<u64> = fixed.into_iter().chain(fresh.clone()).collect();
     let next = AtomicUsize::new(0);
     let failed = Mutex::new(Vec::new());
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let told = catch_unwind(AssertUnwindSafe(|| story(*seed)));
-                    if told.is_err() {
-                        eprintln!(
-                            "{test}: seed {seed} failed; again: SIM_SEED={seed} tests/run sim"
-                        );
-                        failed.lock().expect("nobody panics here").push(*seed);
+                while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if catch_unwind(AssertUnwindSafe(|| scenario(seed))).is_ok() {
+                        continue;
+                    }
+                    eprintln!("seed {seed} failed");
+                    failed.lock().unwrap().push(seed);
+                    if fresh.contains(&seed) {
+                        save_seed(file, seed);
                     }
                 }
             });
         }
     });
-    let failed = failed.into_inner().expect("nobody panics here");
-    assert!(failed.is_empty(), "{test}: seeds {failed:?} failed");
+    failed.into_inner().unwrap()
 }
 
 /// Tells a story a second time: it must end in the same way, or nobody could look
@@ -70,4 +94,17 @@ pub(crate) fn twice<T: PartialEq + Debug>(seed: u64, story: impl Fn() -> T) -> T
     let (first, second) = (story(), story());
     assert_eq!(first, second, "seed {seed} is not the same twice");
     first
+}
+
+#[test]
+fn a_fresh_seed_that_fails_joins_the_fixed_set() {
+    let file = std::env::temp_dir().join(format!("skep-seeds-{}", std::process::id()));
+    fs::write(&file, "# comment\n7\n").unwrap();
+    for _ in 0..2 {
+        let mut failed = run(vec![1, 2], 100..103, &file, |seed| assert_eq!(seed % 2, 0));
+        failed.sort_unstable();
+        assert_eq!(failed, [1, 101]);
+        assert_eq!(saved_seeds(&file), [7, 101]);
+    }
+    fs::remove_file(file).unwrap();
 }

@@ -35,7 +35,7 @@ mod vault;
 
 use crate::chance::Chance;
 use crate::executor::Fate;
-use crate::replay::{self, Plain};
+use crate::replay;
 use broken::Broken;
 use checks::Checks;
 use network::{Network, Turn};
@@ -246,12 +246,8 @@ impl Drop for Cluster {
 
 #[test]
 fn clusters_keep_their_promises_whatever_happens() {
-    let plain = Plain {
-        fixed: 20,
-        fresh: 20,
-    };
     let test = "clusters_keep_their_promises_whatever_happens";
-    replay::all(test, plain, |seed| {
+    replay::all(test, 40, |seed| {
         let (_, settled, shape) = replay::twice(seed, || {
             let mut cluster = Cluster::new(seed);
             cluster.troubled_times();

@@ -71,15 +71,11 @@ impl Cluster {
 
 #[test]
 fn tunnels_follow_boards_that_are_carried_about() {
-    use super::{Chance, Plain, Shape, replay};
+    use super::{Chance, Shape, replay};
     /// What is said of a board has got round by then, in ms.
     const FOLLOW_MS: u64 = 20_000;
-    let plain = Plain {
-        fixed: 10,
-        fresh: 10,
-    };
     let test = "tunnels_follow_boards_that_are_carried_about";
-    replay::all(test, plain, |seed| {
+    replay::all(test, 20, |seed| {
         let mut cluster = Cluster::shaped(Chance::new(seed), Shape::plain(3, 1));
         for _ in 0..4 {
             let pause = cluster.chance.below(SEARCH_MS);

@@ -11,7 +11,7 @@ use super::node::{Node, id};
 use super::operators::About;
 use super::shape::Shape;
 use super::{Chance, Cluster};
-use crate::replay::{self, Plain};
+use crate::replay;
 use skep_control::engine::{Request, Step, View};
 use skep_control::model::*;
 use skep_control::request::Answer;
@@ -389,12 +389,8 @@ impl Cluster {
 
 #[test]
 fn updates_keep_the_capacity_and_end_and_go_back_to_what_was() {
-    let plain = Plain {
-        fixed: 17,
-        fresh: 16,
-    };
     let test = "updates_keep_the_capacity_and_end_and_go_back_to_what_was";
-    replay::all(test, plain, |seed| {
+    replay::all(test, 33, |seed| {
         replay::twice(seed, || {
             let mut cluster = Cluster::shaped(Chance::new(seed), Shape::plain(3, 2));
             for node in &mut cluster.nodes {
