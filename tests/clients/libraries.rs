@@ -52,6 +52,8 @@ fn dockerode_finds_every_field_it_sent() {
         let mut npm = Command::new(programs.join("npm"));
         npm.env("PATH", &path).arg("--prefix").arg(&packages);
         npm.args(["install", "--silent", "--no-audit", "--no-fund", DOCKERODE]);
+        // The scripts compile optional ssh extensions, which these tests do not use.
+        npm.arg("--ignore-scripts");
         run_for(PATIENCE, &mut npm).ok();
     }
     let board = Board::start("hive");
