@@ -267,3 +267,16 @@ mod tests {
         assert_eq!(reader.read(&piece), Err(Malformed));
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        let whole = datagrams(0x010203, b"frame", 0x0405, 1200);
+        let fragments = datagrams(0x010203, b"a fragmented frame", 0x0405, 16);
+        let all: Vec<Vec<u8>> = whole.chain(fragments).collect();
+        skep_compat::bytes("overlay-datagrams", &all.concat());
+    }
+}

@@ -435,3 +435,13 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Message>("wire-message");
+    }
+}

@@ -6,6 +6,7 @@
 mod bare;
 mod beyond;
 mod carried;
+mod compat;
 mod crossing;
 mod external;
 mod fetching;
@@ -40,4 +41,5 @@ mod shards;
 mod storm;
 mod street;
 mod tutorials;
+mod upgrade;
 mod voting;

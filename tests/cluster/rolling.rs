@@ -90,7 +90,7 @@ fn a_node_that_runs_nothing_answers_while_its_agent_is_replaced() {
 
 /// Asks for all of these pages, again and again, until `act` is done: each comes
 /// every time.
-fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
+pub(crate) fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
     let (is_over, asked, failed) = (
         AtomicBool::new(false),
         AtomicUsize::new(0),

@@ -7,9 +7,10 @@
 use crate::board::Board;
 use crate::lan::Lan;
 use crate::program::Ran;
-use crate::wait::{until, within};
+use crate::wait::{back_off, until, within};
 use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,6 @@ const FORMING: Duration = Duration::from_secs(60);
 
 /// Tasks of a lost node on a loaded machine run elsewhere in this time.
 const SETTLING: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Boards that are, or will be, one swarm.
 pub struct Cluster {
@@ -41,11 +41,16 @@ impl Cluster {
     /// # Panics
     /// When an agent does not answer.
     pub fn apart_in(lan: Lan, count: usize) -> Self {
+        Self::start_agents(lan, &crate::skep(), count)
+    }
+
+    fn start_agents(lan: Lan, binary: &Path, count: usize) -> Self {
         let lan = Arc::new(lan);
         let boards = (0..count).map(|number| Board::prepare(&lan, &format!("n{number}")));
         let mut boards: Vec<Board> = boards.collect();
         std::thread::scope(|scope| {
             for board in &mut boards {
+                board.use_binary(binary);
                 scope.spawn(|| board.start_agent());
             }
         });
@@ -75,7 +80,15 @@ impl Cluster {
     /// # Panics
     /// When it does not come about.
     pub fn of_in(lan: Lan, managers: usize, workers: usize) -> Self {
-        let cluster = Self::apart_in(lan, managers + workers);
+        Self::of_binary(lan, &crate::skep(), managers, workers)
+    }
+
+    /// Like [`Self::of_in`], with agents that run `binary`.
+    ///
+    /// # Panics
+    /// When the swarm does not form.
+    pub fn of_binary(lan: Lan, binary: &Path, managers: usize, workers: usize) -> Self {
+        let cluster = Self::start_agents(lan, binary, managers + workers);
         cluster.init();
         for number in 1..managers + workers {
             let role = if number < managers {
@@ -276,7 +289,7 @@ impl Cluster {
                 let nodes = self[from].docker(&["node", "ls"]);
                 panic!("not {count} tasks of {service}, none on {except:?}: {told}\n{nodes}");
             }
-            std::thread::sleep(LOOK_EVERY);
+            back_off(start);
         }
     }
 
@@ -309,7 +322,7 @@ impl Cluster {
                 return;
             }
             assert!(start.elapsed() < SETTLING, "n{ask} takes no write: {ran}");
-            std::thread::sleep(LOOK_EVERY);
+            back_off(start);
         }
     }
 

@@ -113,7 +113,12 @@ impl Lan {
     /// Runs a program standing in the street.
     #[track_caller]
     pub fn run(&self, words: &[&str]) -> Ran {
-        run(&mut inside(&self.name.netns(), words))
+        run(&mut self.command(words))
+    }
+
+    /// A command that runs in the LAN's network namespace.
+    pub(crate) fn command(&self, words: &[&str]) -> Command {
+        inside(&self.name.netns(), words)
     }
 
     /// Asks a URL from outside; the page is the output.

@@ -33,6 +33,7 @@ mod beside;
 mod board;
 mod cluster;
 mod crowd;
+mod guest;
 mod lan;
 mod leftovers;
 mod paths;
@@ -47,9 +48,11 @@ pub use beside::Beside;
 pub use board::{Board, Client, Reply};
 pub use cluster::{Cluster, Node};
 pub use crowd::Crowd;
+pub use guest::{GUEST_TIMEOUT, Guest};
 pub use lan::Lan;
 pub use paths::{
-    dist, docker, quick, root, sample, sample_for, skep, skep_next, target, written_since,
+    dist, docker, quick, root, sample, sample_for, skep, skep_next, skep_released, target,
+    written_since,
 };
 pub use peer::Peer;
 pub use peers::Peers;

@@ -65,6 +65,15 @@ pub fn skep_next() -> PathBuf {
     path.expect("SKEP_NEXT_BIN names no binary: tests/run makes one, or cargo build -p skep --features next")
 }
 
+/// The binary built from the released commit: `SKEP_RELEASED_BIN`.
+///
+/// # Panics
+/// When the variable is not set.
+pub fn skep_released() -> PathBuf {
+    let path = env::var_os("SKEP_RELEASED_BIN").map(PathBuf::from);
+    path.expect("SKEP_RELEASED_BIN is not set: run this test with `tests/run upgrade`")
+}
+
 /// The real docker client, the first in PATH.
 pub fn docker() -> PathBuf {
     PathBuf::from("docker")

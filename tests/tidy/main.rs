@@ -5,6 +5,7 @@
 //! failing rule names the file, the line and what to do. Does not know what
 //! any of the code does: it reads text.
 
+mod compat;
 mod layering;
 mod lengths;
 mod source;

@@ -197,6 +197,21 @@ fn matches(parts: &[Part], segments: &[String]) -> Option<Params> {
 }
 
 #[cfg(test)]
+impl<B> Router<B> {
+    /// Lists the routes as `METHOD /path`, without the names of parameters.
+    pub(super) fn patterns(&self) -> impl Iterator<Item = String> {
+        self.routes.iter().map(|route| {
+            let parts = route.parts.iter().map(|part| match part {
+                Part::Literal(literal) => literal,
+                Part::One(_) => "*",
+                Part::Rest(_) => "**",
+            });
+            format!("{} /{}", route.method, parts.collect::<Vec<_>>().join("/"))
+        })
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

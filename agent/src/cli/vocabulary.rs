@@ -159,3 +159,28 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+    use crate::cli::flags::{Flag, table};
+    use crate::cli::help;
+
+    #[test]
+    fn released_commands_and_flags_remain() {
+        let line = |command: &str, flag: &Flag| {
+            let short = flag.short.map(|short| format!(" -{short}"));
+            let short = short.unwrap_or_default();
+            format!("{command} --{}{short} {}", flag.long, flag.kind)
+        };
+        let global = table(&[help::GLOBAL_FLAGS]);
+        let mut names: Vec<String> = global.iter().map(|flag| line("skep", flag)).collect();
+        for command in all() {
+            let flags = table(command.flags);
+            for name in command.names {
+                names.extend(flags.iter().map(|flag| line(name, flag)));
+            }
+        }
+        skep_compat::names("commands", names);
+    }
+}

@@ -142,3 +142,22 @@ mod tests {
         assert!(!flags.drain_on_exit && flags.metrics_addr.is_none());
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn released_flags_and_defaults_remain() {
+        let mut names = Vec::new();
+        for flag in Flags::command().get_arguments() {
+            let long = format!("--{}", flag.get_long().unwrap());
+            let defaults = flag.get_default_values().iter();
+            names.extend(defaults.map(|value| format!("{long}={}", value.display())));
+            names.extend(flag.get_short().map(|short| format!("-{short} {long}")));
+            names.push(long);
+        }
+        skep_compat::names("agent-flags", names);
+    }
+}

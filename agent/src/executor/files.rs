@@ -384,3 +384,13 @@ mod tests {
         );
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Content>("secret-content");
+    }
+}

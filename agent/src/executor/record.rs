@@ -398,3 +398,21 @@ mod tests {
         assert!(!state.cut_off);
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Record>("container-record");
+        skep_compat::json::<State>("container-state");
+    }
+
+    /// The container log omits every field that has its default value, so the
+    /// defaults are part of the format.
+    #[test]
+    fn record_defaults_are_unchanged() {
+        skep_compat::value("container-record-defaults", &Record::default());
+    }
+}

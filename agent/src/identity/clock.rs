@@ -115,3 +115,13 @@ fn wall() -> u64 {
 fn built() -> u64 {
     env!("SKEP_BUILD_TIME").parse().unwrap_or(0)
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Stored>("node-clock");
+    }
+}

@@ -127,3 +127,13 @@ impl Keys for GossipKeys {
 fn failure(action: &str, error: &rcgen::Error) -> Error {
     Error::internal(format!("node key: cannot {action}: {error}"))
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Stored>("node-key");
+    }
+}

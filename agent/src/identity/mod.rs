@@ -300,3 +300,13 @@ impl Identity {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Membership>("node-member");
+    }
+}

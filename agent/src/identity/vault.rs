@@ -351,3 +351,14 @@ fn random<const N: usize>() -> Result<[u8; N]> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Stored>("node-seal");
+        skep_compat::postcard::<Secrets>("node-seal-secrets");
+    }
+}

@@ -169,3 +169,20 @@ impl Core {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use crate::network::attach::Live;
+    use crate::network::overlay::{Tunnels, Underlay};
+    use crate::network::services::Services;
+    use skep_control::model::Network as NetworkRecord;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Vec<NetworkRecord>>("networks");
+        skep_compat::json::<Underlay>("network-underlay");
+        skep_compat::json::<Tunnels>("network-tunnels");
+        skep_compat::json::<Services>("network-services");
+        skep_compat::json::<Live>("container-live");
+    }
+}

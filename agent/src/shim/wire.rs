@@ -181,3 +181,16 @@ pub(super) enum Answer {
     Exited(super::ExitRecord),
     ExecExited(i32),
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::bytes("shim-tags", &[PROTOCOL, TAG_STDOUT, TAG_STDERR]);
+        skep_compat::postcard::<Launch>("shim-launch");
+        skep_compat::postcard::<Request>("shim-request");
+        skep_compat::postcard::<Answer>("shim-response");
+    }
+}

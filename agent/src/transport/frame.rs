@@ -217,3 +217,14 @@ fn lost(error: ReadError) -> Fault {
         error => error.to_string(),
     })
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Hello>("stream-hello");
+        skep_compat::bytes("stream-frame", &encode(&"payload").unwrap());
+    }
+}

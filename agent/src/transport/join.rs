@@ -231,3 +231,14 @@ fn passing(reason: &str) -> JoinAnswer {
         is_passing: true,
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<JoinAsk>("join-request");
+        skep_compat::postcard::<JoinAnswer>("join-response");
+    }
+}

@@ -401,9 +401,7 @@ mod tests {
     fn nothing_is_erased_through_a_mount() {
         use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
         use rustix::thread::{UnshareFlags, unshare_unsafe};
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        crate::require_root();
         let folder = Folder::new("volumes-mounted");
         let (volume, others) = (folder.0.join("volume"), folder.0.join("others"));
         fs::create_dir_all(volume.join(DATA)).expect("makes");
@@ -432,5 +430,15 @@ mod tests {
         fs::write(folder.0.join("data").join(RECORD), "torn").expect("tears");
         let volumes = Volumes::open(&folder.0).expect("opens all the same");
         assert_eq!(volumes.get("data").expect("is there"), named("data"));
+    }
+}
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Volume>("volume");
     }
 }

@@ -308,3 +308,13 @@ mod tests {
         assert!(term_forced(7, 0) > others);
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Envelope>("raft-envelope");
+    }
+}

@@ -128,3 +128,75 @@ pub struct Ready {
     /// here only after what it depends on was reported stored.
     pub sends: Vec<(u64, Vec<u8>)>,
 }
+
+#[cfg(test)]
+mod compat {
+    use super::Record;
+    use raft::prelude::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Record>("raft-log-record");
+    }
+
+    #[track_caller]
+    fn check_protobuf<M: prost::Message + Default + PartialEq>(name: &str, message: &M) {
+        let bytes = message.encode_to_vec();
+        skep_compat::bytes(name, &bytes);
+        assert_eq!(M::decode(bytes.as_slice()).as_ref(), Ok(message));
+    }
+
+    /// The Raft library's own messages, with every field set.
+    #[test]
+    fn protobuf_encoding_is_that_of_format_1() {
+        let entry = Entry {
+            entry_type: EntryType::EntryConfChange.into(),
+            term: 1,
+            index: 2,
+            data: vec![3],
+            context: vec![4],
+            sync_log: true,
+        };
+        let conf_state = ConfState {
+            voters: vec![5, 6],
+            learners: vec![7],
+            voters_outgoing: vec![8],
+            learners_next: vec![9],
+            auto_leave: true,
+        };
+        let snapshot = Snapshot {
+            data: vec![10],
+            metadata: Some(SnapshotMetadata {
+                conf_state: Some(conf_state),
+                index: 11,
+                term: 12,
+            }),
+        };
+        let message = Message {
+            msg_type: MessageType::MsgSnapshot.into(),
+            to: 13,
+            from: 14,
+            term: 15,
+            log_term: 16,
+            index: 17,
+            entries: vec![entry],
+            commit: 18,
+            commit_term: 19,
+            snapshot: Some(snapshot),
+            request_snapshot: 20,
+            reject: true,
+            reject_hint: 21,
+            context: vec![22],
+            deprecated_priority: 23,
+            priority: 24,
+        };
+        check_protobuf("raft-message", &message);
+        let change = ConfChange {
+            change_type: ConfChangeType::AddLearnerNode.into(),
+            node_id: 1,
+            context: vec![2],
+            id: 3,
+        };
+        check_protobuf("raft-conf-change", &change);
+    }
+}

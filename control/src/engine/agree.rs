@@ -332,3 +332,13 @@ impl Engine {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Proposal>("raft-proposal");
+    }
+}

@@ -473,3 +473,79 @@ mod tests {
         assert_eq!(record.tasks(), BTreeSet::from([AssignmentId::from("a1")]));
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<(
+            NodeDescription,
+            Load,
+            Images,
+            Listener,
+            ContainerNames,
+            Endpoint,
+        )>("gossip-parts");
+    }
+
+    /// The key of each part, and the bytes that a node signs.
+    #[test]
+    #[cfg(not(feature = "next"))]
+    fn signs_the_same_bytes_as_format_1() {
+        let address = Address {
+            network: "net".into(),
+            ip: "10.0.1.2".parse().unwrap(),
+            prefix_len: 24,
+        };
+        let endpoint = Endpoint {
+            service: "web".into(),
+            slot: 1,
+            attempt: 2,
+            state: TaskState::Running,
+            health: Health::Healthy,
+            container: "c1".into(),
+            addresses: vec![address.clone()],
+            serves: true,
+        };
+        let body = Body {
+            description: NodeDescription {
+                hostname: "pi".into(),
+                ..NodeDescription::default()
+            },
+            condition: Condition {
+                load: Load { cpu: 3, memory: 4 },
+                images: Images {
+                    count: 5,
+                    ids: vec![6],
+                },
+                data_path: "192.0.2.1".parse().ok(),
+                lacks_vxlan: true,
+                link_mtu: Some(1400),
+                listeners: vec![Listener {
+                    protocol: "tcp".into(),
+                    port: 22,
+                    process: "sshd".into(),
+                }],
+            },
+            endpoints: [("a1".into(), endpoint)].into(),
+            addresses: vec![address],
+            names: vec![ContainerNames {
+                container: "c2".into(),
+                network: "net".into(),
+                names: vec!["db".into()],
+            }],
+            reads: 7,
+            lacks: 8,
+            is_back_soon: true,
+        };
+        let parts = packed(&body.parts());
+        let stamp = Stamp {
+            epoch: 9,
+            version: 10,
+        };
+        skep_compat::bytes("gossip-signed-record", &signed(&"n1".into(), stamp, &parts));
+        assert_eq!(Body::of(postcard::from_bytes(&parts).unwrap()), body);
+    }
+}

@@ -93,3 +93,13 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Say>("gossip-message");
+    }
+}

@@ -442,3 +442,26 @@ impl rand::TryRng for Dice {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<foca::Header<Identity>>("swim-header");
+        skep_compat::postcard::<Member<Identity>>("swim-member");
+
+        let [me, peer] = ["a", "b"].map(|node| {
+            Identity::stranger(&Contact {
+                node: node.into(),
+                addr: "192.0.2.1:2377".parse().unwrap(),
+            })
+        });
+        let mut swim = Swim::new(me.clone(), Random::new([1; 32]));
+        swim.announce(Millis::default(), peer);
+        let (_, datagram) = swim.take().datagrams.remove(0);
+        skep_compat::bytes("swim-datagram", &datagram);
+        assert_eq!(Swim::read(&datagram).unwrap().src, me);
+    }
+}

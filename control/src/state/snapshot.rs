@@ -125,3 +125,14 @@ impl State {
         Ok(state)
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<(Tables, Later, Latest, Newest)>("raft-snapshot");
+        skep_compat::bytes("raft-version-mark", &mark(2, vec![7]));
+    }
+}

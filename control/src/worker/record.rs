@@ -100,3 +100,13 @@ impl Worker {
         std::iter::once(self.told()).chain(runs).collect()
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<NodeRecord>("node-log-record");
+    }
+}

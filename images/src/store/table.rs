@@ -220,3 +220,14 @@ fn put_by(folder: &Path, name: &str) {
     let _ = fs::remove_file(folder.join(name));
     let _ = fs::hard_link(folder.join(FILE), folder.join(name));
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Table>("image-table");
+        skep_compat::json::<crate::Distribution>("image-distribution");
+    }
+}

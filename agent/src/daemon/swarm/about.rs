@@ -29,3 +29,13 @@ pub(super) fn digests(ca_certs_pem: &[String]) -> Result<Vec<String>> {
     let all: Result<Vec<_>> = ca_certs_pem.iter().map(of).collect();
     Ok(all?.concat())
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<About>("join-description");
+    }
+}

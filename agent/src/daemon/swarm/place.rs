@@ -213,3 +213,13 @@ mod tests {
         assert_eq!(moved.addr.to_string(), "127.0.0.1:99");
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Place>("node-place");
+    }
+}

@@ -297,3 +297,10 @@ fn a_connection_changes_hands_on_another_node() {
         assert!(none.contains("No such exec instance: e2"), "{none}");
     });
 }
+
+mod compat {
+    #[test]
+    fn released_routes_remain() {
+        skep_compat::names("routes", crate::api::router::<super::Stub>().patterns());
+    }
+}

@@ -158,3 +158,16 @@ mod tests {
         });
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Question>("image-request");
+        skep_compat::postcard::<Offered>("image-offer");
+        skep_compat::postcard::<Ranges>("image-ranges");
+        skep_compat::postcard::<skep_control::pulls::Turn>("image-pull-turn");
+    }
+}

@@ -1,0 +1,75 @@
+//! The current binary against whole files that the released binary wrote.
+//!
+//! To record a missing fixture, run these tests with `SKEP_BIN` set to the
+//! released binary and `SKEP_RECORD_FIXTURES=1`.
+
+mod bundles;
+mod node;
+
+use skep_tests::{Board, Ran, run, until};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+/// The fixture images hold no programs, so containers mount the host's.
+const BUSYBOX: &str = "/bin/busybox";
+
+/// Runs the client with arguments that contain no spaces.
+#[track_caller]
+fn skep(board: &Board, arguments: &str) -> Ran {
+    board.skep(&arguments.split_whitespace().collect::<Vec<_>>())
+}
+
+/// The file `/data` of an image. It is large enough to be split into chunks,
+/// and differs between versions in one line.
+fn data(version: u32) -> String {
+    let line = |number| match number {
+        3000 => format!("version {version}\n"),
+        _ => format!("line {number} of a file in a format 1 fixture\n"),
+    };
+    (0..6000).map(line).collect()
+}
+
+/// Creates the image `app:VERSION`.
+fn import_image(board: &Board, version: u32) {
+    let directory = board.folder();
+    fs::write(directory.join("data"), data(version)).unwrap();
+    run(Command::new("tar")
+        .current_dir(&directory)
+        .args(["-cf", "image.tar", "data"]))
+    .ok();
+    let archive = directory.join("image.tar");
+    let import = ["import", "-c", "ENV FROM_IMAGE=1", "-c", "STOPSIGNAL KILL"];
+    let name = format!("app:{version}");
+    board
+        .skep(&[&import[..], &[archive.to_str().unwrap(), &name]].concat())
+        .ok();
+}
+
+/// Waits for a task of `service` to have `expected` in the file `path`.
+#[track_caller]
+fn wait_for_file(board: &Board, service: &str, path: &str, expected: &str) {
+    until(&format!("{service} has the expected {path}"), || {
+        let list = format!("ps -q --filter label=com.docker.swarm.service.name={service}");
+        let id = skep(board, &list).out;
+        let cat = skep(board, &format!("exec {id} {BUSYBOX} cat {path}"));
+        (cat.code == 0 && cat.out.trim() == expected.trim()).then_some(())
+    });
+}
+
+fn pack(directory: &Path, fixture: &str) {
+    tar("--create", directory, fixture);
+}
+
+fn unpack(fixture: &str, directory: &Path) {
+    fs::create_dir_all(directory).unwrap();
+    tar("--extract", directory, fixture);
+}
+
+/// Keeps owners and the extended attributes that overlayfs uses.
+fn tar(operation: &str, directory: &Path, fixture: &str) {
+    let mut tar = Command::new("tar");
+    tar.args([operation, "--xz", "--numeric-owner", "--xattrs-include=*"]);
+    tar.arg("--file").arg(skep_compat::path(fixture));
+    run(tar.arg("--directory").arg(directory).arg(".")).ok();
+}

@@ -1,0 +1,223 @@
+//! Starts the agent on data directories of format 1, and checks the names of
+//! the files and metrics that it produces.
+
+use super::{BUSYBOX, data, import_image, pack, skep, unpack, wait_for_file};
+use serde_json::{Map, Value, json};
+use skep_tests::{Board, Lan, run, until};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+/// A manager's data directory after a power cut, as `plain` and, with autolock,
+/// as `locked`.
+const FIXTURE: &str = "format1/node.tar.xz";
+const METRICS: &str = "127.0.0.1:9323";
+
+fn new_node() -> Board {
+    let mut board = Board::prepare(&Arc::new(Lan::new()), "fixture");
+    board.flags(&["--metrics-addr", METRICS]);
+    board
+}
+
+/// Starts the agent and creates one object of each kind that a node stores.
+fn populate(board: &mut Board) {
+    board.start_agent();
+    import_image(board, 1);
+    let directory = board.folder();
+    fs::write(directory.join("password"), "hunter2").unwrap();
+    fs::write(directory.join("page"), "slot {{.Task.Slot}}").unwrap();
+    let (at, busybox) = (directory.display(), format!("-v {BUSYBOX}:{BUSYBOX}:ro"));
+    for command in [
+        // The certificates must outlive the fixture.
+        "swarm init --cert-expiry 170000h --snapshot-interval 8 --max-snapshots 1 \
+         --task-history-limit 3 --default-addr-pool 10.40.0.0/16",
+        "node update --label-add rack=3 fixture",
+        "tag app:1 registry.test/team/app:stable",
+        "volume create --label owner=test store",
+        "network create --subnet 172.30.7.0/24 --label owner=test local",
+        "network create -d overlay --attachable --opt encrypted --label owner=test front",
+        &format!("secret create --label skep.rotate=true password {at}/password"),
+        &format!("config create --template-driver golang page {at}/page"),
+        &format!(
+            "service create -d --name web --network front -p 8080:80 -e MODE=test \
+             --secret password --config source=page,target=/page \
+             --mount type=bind,source={BUSYBOX},target={BUSYBOX},readonly \
+             --mount type=volume,source=store,target=/store --constraint node.labels.rack==3 \
+             --limit-memory 64m --restart-delay 0s --update-order start-first \
+             --label skep.balance=local --label skep.reschedule-after=10m \
+             app:1 {BUSYBOX} sleep 1d"
+        ),
+        "service update -d --label-add revision=2 web",
+        &format!(
+            "service create -d --name scaled --label skep.autoscale.min=1 \
+             --label skep.autoscale.max=3 --label skep.autoscale.cpu=60 \
+             --label skep.autoscale.rps=100 --constraint node.labels.rack==4 app:1 {BUSYBOX}"
+        ),
+        &format!(
+            "service create -d --name yearly --mode replicated-job --label skep.schedule=@yearly \
+             --label skep.schedule.zone=Europe/Berlin --constraint node.labels.rack==4 \
+             app:1 {BUSYBOX}"
+        ),
+        &format!(
+            "run -d --name daemon --restart always --network local --network-alias alias \
+             -p 8081:80 --cap-drop NET_RAW {busybox} app:1 {BUSYBOX} sleep 1d"
+        ),
+    ] {
+        let ran = skep(board, command);
+        assert!(ran.code == 0 && !ran.err.contains("does nothing"), "{ran}");
+    }
+    let run = format!("run --name exited -v store:/store {busybox} app:1 {BUSYBOX} sh -c");
+    let script = "echo out; echo err >&2; echo kept >/store/file; echo new >/added; exit 3";
+    let arguments: Vec<&str> = run.split_whitespace().chain([script]).collect();
+    board.skep(&arguments).exits(3);
+    wait_for_file(board, "web", "/page", "slot 1");
+}
+
+/// What the API reports, without the fields that depend on the host or change
+/// at a restart.
+fn state(board: &Board) -> Value {
+    let container = "Id Created Path Args Image Name Config HostConfig";
+    let mut state = Map::new();
+    for (path, fields) in [
+        (
+            "/swarm",
+            "ID CreatedAt Spec JoinTokens TLSInfo DefaultAddrPool SubnetSize DataPathPort",
+        ),
+        ("/nodes/fixture", "ID CreatedAt Spec"),
+        ("/services/web", "ID CreatedAt Spec PreviousSpec Endpoint"),
+        ("/services/scaled", "ID CreatedAt Spec"),
+        ("/services/yearly", "ID CreatedAt Spec"),
+        ("/secrets/password", "ID Version CreatedAt UpdatedAt Spec"),
+        ("/configs/page", "ID Version CreatedAt UpdatedAt Spec"),
+        (
+            "/networks/front",
+            "Id Created Scope Driver IPAM Attachable Options Labels",
+        ),
+        (
+            "/networks/local",
+            "Id Created Scope Driver IPAM Options Labels",
+        ),
+        ("/volumes/store", "Name CreatedAt Driver Labels Options"),
+        (
+            "/images/app:1/json",
+            "Id RepoTags RepoDigests Created Config RootFS Size Metadata",
+        ),
+        ("/containers/daemon/json", container),
+        ("/containers/exited/json", &format!("{container} State")),
+        ("/info", "ID"),
+    ] {
+        let reply = board.api("GET", path, None);
+        assert_eq!(reply.status, 200, "{path}: {}", reply.text);
+        for field in fields.split(' ') {
+            state.insert(format!("{path} {field}"), reply.json[field].clone());
+        }
+    }
+    let logs = skep(board, "logs --timestamps exited");
+    state.insert("logs".into(), json!([logs.out, logs.err]));
+    Value::Object(state)
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-aT").arg(from).arg(to)).ok();
+}
+
+fn record() {
+    let mut board = new_node();
+    populate(&mut board);
+    skep_compat::value("node", &state(&board));
+    let has_snapshot = board.data().join("consensus/log.1").exists();
+    assert!(has_snapshot, "the Raft log must contain a snapshot");
+    let output = board.folder().join("fixture");
+    fs::create_dir(&output).unwrap();
+    board.power_off();
+    copy(&board.data(), &output.join("plain"));
+
+    board.power_on();
+    until("autolock is enabled", || {
+        (skep(&board, "swarm update --autolock=true").code == 0).then_some(())
+    });
+    let key = skep(&board, "swarm unlock-key -q");
+    fs::write(output.join("unlock-key"), key.ok()).unwrap();
+    board.power_off();
+    copy(&board.data(), &output.join("locked"));
+    pack(&output, FIXTURE);
+}
+
+/// Starts an agent on one of the fixture's data directories.
+fn restore(name: &str) -> Board {
+    let mut board = new_node();
+    let directory = board.folder().join("fixture");
+    unpack(FIXTURE, &directory);
+    copy(&directory.join(name), &board.data());
+    board.start_agent();
+    board
+}
+
+fn check_workloads(board: &Board) {
+    for (path, content) in [
+        ("/data", data(1).as_str()),
+        ("/page", "slot 1"),
+        ("/run/secrets/password", "hunter2"),
+        ("/store/file", "kept"),
+    ] {
+        wait_for_file(board, "web", path, content);
+    }
+    until("the container with a restart policy runs", || {
+        (skep(board, &format!("exec daemon {BUSYBOX} true")).code == 0).then_some(())
+    });
+    assert!(skep(board, "diff exited").lines().contains(&"A /added"));
+    assert!(!board.log().contains("damaged"), "{}", board.log());
+}
+
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the fixture images are amd64")]
+fn released_data_directories_open_with_all_their_state() {
+    if skep_compat::should_record(FIXTURE) {
+        record();
+    }
+    let board = restore("plain");
+    check_workloads(&board);
+    skep_compat::value("node", &state(&board));
+    skep(&board, "service update -d --label-add revision=3 web").ok();
+
+    let board = restore("locked");
+    assert_eq!(board.info("{{.Swarm.LocalNodeState}}"), "locked");
+    let key = fs::read(board.folder().join("fixture/unlock-key")).unwrap();
+    let unlock = ["swarm", "unlock"];
+    board
+        .client_with_input(skep_tests::Client::Skep, &unlock, &key)
+        .ok();
+    check_workloads(&board);
+}
+
+/// An upgraded agent finds running containers by the names in the run
+/// directory, and dashboards select metrics by name and label.
+#[test]
+fn released_run_files_and_metrics_remain() {
+    let mut board = new_node();
+    populate(&mut board);
+
+    let mut find = Command::new("find");
+    find.arg(board.run_dir())
+        .args(["-xdev", "-not", "-type", "d", "-not", "-name", "*.new"]);
+    // The first has a hash of the path in its name; the others are libcontainer's.
+    find.args(["-not", "-name", ".api-*", "-not", "-path", "*/state/*"]);
+    let files = run(find.args(["-printf", "%P\\n"]));
+    let without_ids = |path: &str| {
+        let parts = path.split('/');
+        let parts = parts.map(|part| if part.len() >= 25 { "ID" } else { part });
+        parts.collect::<Vec<_>>().join("/")
+    };
+    skep_compat::names("run-files", files.ok().lines().map(without_ids));
+
+    let page = board.run(&["curl", "-sS", &format!("http://{METRICS}/metrics")]);
+    let mut names = Vec::new();
+    for sample in page.ok().lines().filter(|line| !line.starts_with('#')) {
+        let (name, rest) = sample.split_once(['{', ' ']).unwrap();
+        let labels = rest.split("\",").filter_map(|pair| pair.split_once("=\""));
+        names.extend(labels.map(|(label, _)| format!("{name} {label}")));
+        names.push(name.to_owned());
+    }
+    skep_compat::names("metrics", names);
+}

@@ -1,0 +1,204 @@
+//! Checks the current code against fixtures that a released version wrote.
+//!
+//! `format1/` holds stored and transmitted data, and `released/` holds lists of
+//! public names. The tests that use them are in modules called `compat`, next
+//! to the types that they check. docs/compatibility.md describes the fixtures.
+//!
+//! A missing or empty fixture fails its test. With `SKEP_RECORD_FIXTURES=1`, a
+//! test first writes its fixture if the file does not exist. An existing
+//! fixture is never overwritten.
+
+mod sample;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Returns the path of a fixture, such as `format1/node.tar.xz`.
+pub fn path(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(file)
+}
+
+/// Returns whether this run should write the fixture `file`.
+pub fn should_record(file: &str) -> bool {
+    std::env::var_os("SKEP_RECORD_FIXTURES").is_some() && !path(file).exists()
+}
+
+/// Checks that every stored JSON record still parses as `T` and keeps each of
+/// its fields.
+#[track_caller]
+pub fn json<T: Serialize + DeserializeOwned>(name: &str) {
+    let file = format!("format1/{name}.jsonl");
+    for line in lines(&file, || sample::all::<T>().iter().map(to_json).collect()) {
+        match serde_json::from_str::<T>(&line) {
+            Ok(value) => assert_keeps(&file, &parse(&line), &to_value(&value)),
+            Err(error) => panic!("{file}: cannot parse {line}: {error}"),
+        }
+    }
+}
+
+/// One line of a postcard fixture: the bytes in base64, and what they mean.
+#[derive(Serialize, Deserialize)]
+struct Encoded<T> {
+    bytes: String,
+    value: T,
+}
+
+/// Checks that every stored postcard message decodes to the same field values,
+/// and encodes to the same bytes, which older nodes and shims must read.
+#[track_caller]
+pub fn postcard<T: Serialize + DeserializeOwned>(name: &str) {
+    let file = format!("format1/{name}.jsonl");
+    let encode = |value: &T| {
+        let bytes = postcard::to_allocvec(value).expect("postcard encodes the value");
+        BASE64_STANDARD.encode(bytes)
+    };
+    let record = |value: &T| {
+        let bytes = encode(value);
+        to_json(&Encoded { bytes, value })
+    };
+    for line in lines(&file, || sample::all().iter().map(record).collect()) {
+        let stored: Encoded<Value> = serde_json::from_str(&line).expect("the fixture is valid");
+        let value = match postcard::from_bytes::<T>(&from_base64(&stored.bytes)) {
+            Ok(value) => value,
+            Err(error) => panic!("{file}: cannot decode {}: {error}", stored.value),
+        };
+        assert_keeps(&file, &stored.value, &to_value(&value));
+        assert_eq!(encode(&value), stored.bytes, "{file}: the encoding changed");
+    }
+}
+
+/// Checks that a hand-written encoder still produces the stored bytes.
+#[track_caller]
+pub fn bytes(name: &str, current: &[u8]) {
+    let file = format!("format1/{name}.base64");
+    let stored = lines(&file, || vec![BASE64_STANDARD.encode(current)]);
+    let stored = from_base64(&stored.concat());
+    assert_eq!(current, stored, "{file}: the encoding changed");
+}
+
+/// Checks that `current` still has every field of the stored JSON value.
+#[track_caller]
+pub fn value(name: &str, current: &impl Serialize) {
+    let file = format!("format1/{name}.json");
+    let stored = lines(&file, || vec![format!("{:#}", to_value(current))]);
+    assert_keeps(&file, &parse(&stored.concat()), &to_value(current));
+}
+
+/// Checks that `current` includes every name in the released list.
+#[track_caller]
+pub fn names(list: &str, current: impl IntoIterator<Item = String>) {
+    let file = format!("released/{list}.txt");
+    let current: BTreeSet<String> = current.into_iter().collect();
+    let mut missing = lines(&file, || current.iter().cloned().collect());
+    missing.retain(|name| !current.contains(name));
+    assert!(missing.is_empty(), "{file}: removed: {missing:#?}");
+}
+
+/// Returns the lines of a fixture, after recording it if that was requested.
+#[track_caller]
+fn lines(file: &str, record: impl FnOnce() -> Vec<String>) -> Vec<String> {
+    if should_record(file) {
+        fs::write(path(file), record().join("\n") + "\n").expect("the fixture can be written");
+    }
+    let text = fs::read_to_string(path(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
+    assert!(!text.trim().is_empty(), "{file} is empty");
+    text.lines().map(str::to_owned).collect()
+}
+
+#[track_caller]
+fn assert_keeps(file: &str, stored: &Value, current: &Value) {
+    let lost = differences("", stored, Some(current));
+    assert!(lost.is_empty(), "{file}:\n{}", lost.join("\n"));
+}
+
+/// Lists the fields of `stored` that `current` lacks or has another value for.
+/// `current` may have additional fields.
+fn differences(at: &str, stored: &Value, current: Option<&Value>) -> Vec<String> {
+    match (stored, current) {
+        (Value::Object(stored), Some(Value::Object(current))) => stored
+            .iter()
+            .flat_map(|(key, field)| differences(&format!("{at}/{key}"), field, current.get(key)))
+            .collect(),
+        (Value::Array(stored), Some(Value::Array(current))) if stored.len() == current.len() => {
+            let items = stored.iter().zip(current).enumerate();
+            items
+                .flat_map(|(index, (old, new))| {
+                    differences(&format!("{at}/{index}"), old, Some(new))
+                })
+                .collect()
+        }
+        (_, Some(current)) if current == stored => Vec::new(),
+        (_, Some(current)) => vec![format!("{at}: was {stored}, is {current}")],
+        (_, None) => vec![format!("{at}: was {stored}, is missing")],
+    }
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("the value can be written as JSON")
+}
+
+/// Converts through text, so that floats are rounded like the stored ones.
+fn to_value(value: &impl Serialize) -> Value {
+    parse(&to_json(value))
+}
+
+fn parse(text: &str) -> Value {
+    serde_json::from_str(text).expect("the fixture is valid JSON")
+}
+
+fn from_base64(text: &str) -> Vec<u8> {
+    BASE64_STANDARD.decode(text).expect("the fixture is base64")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "/anonymous: was")]
+    fn a_renamed_field_with_a_default_is_detected() {
+        #[derive(Default, Serialize, Deserialize)]
+        #[serde(default)]
+        struct Volume {
+            name: String,
+            created: String,
+            labels: Value,
+            options: Value,
+            is_anonymous: bool,
+        }
+        json::<Volume>("volume");
+    }
+
+    #[test]
+    #[should_panic(expected = "/finished: was")]
+    fn swapped_postcard_fields_are_detected() {
+        #[derive(Serialize, Deserialize)]
+        struct ExitRecord {
+            code: i32,
+            signal: i32,
+            oom_killed: bool,
+            error: String,
+            finished: i64,
+            started: i64,
+            pid: i32,
+        }
+        postcard::<ExitRecord>("shim-exit-record");
+    }
+
+    #[test]
+    #[should_panic(expected = "released/agent-flags.txt: removed")]
+    fn a_removed_name_is_detected() {
+        names("agent-flags", ["--no-vxlan".to_owned()]);
+    }
+
+    #[test]
+    #[should_panic(expected = "released/no/such-list.txt: No such file")]
+    fn a_missing_fixture_fails() {
+        names("no/such-list", []);
+    }
+}

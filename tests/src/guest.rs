@@ -1,0 +1,188 @@
+//! A virtual machine that resembles a Raspberry Pi: see `tests/guest/image`.
+//!
+//! QEMU, the DHCP server and ssh run in the network namespace of a [`Lan`], so
+//! the guest has no route out of it. Dropping a [`Guest`] ends its processes and
+//! deletes its disk, and prints its console if the test failed.
+
+use crate::beside::Beside;
+use crate::lan::Lan;
+use crate::leftovers::{self, Name};
+use crate::program::{Ran, run, run_for};
+use crate::wait::within;
+use crate::{root, skep, target};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+/// Limit for a boot, a shutdown or a command. Without KVM, a boot takes minutes
+/// on a busy machine.
+pub const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
+
+const MAC: &str = "52:54:00:00:00:01";
+const ADDRESS: &str = "10.77.0.100";
+/// The FAT partition, in the notation of mtools.
+const BOOT_PARTITION: &str = "@@8192S";
+
+/// A guest with its own disk and LAN.
+pub struct Guest {
+    name: Name,
+    qemu: Option<Beside>,
+    _dhcp: Beside,
+    lan: Lan,
+}
+
+impl Guest {
+    /// Boots a fresh copy of the disk and waits for ssh.
+    ///
+    /// # Panics
+    /// When the image is missing or the guest does not boot.
+    pub fn start() -> Self {
+        let image = artifact("disk.img");
+        let (name, lan) = (leftovers::claim("guest"), Lan::new());
+        let mut copy = Command::new("cp");
+        copy.arg("--sparse=always").arg(image).arg(name.folder());
+        run_for(GUEST_TIMEOUT, &mut copy).ok();
+        write_ssh_wrapper(&name.folder());
+        let tap = "ip tuntap add tap0 mode tap && ip link set tap0 master br0 up";
+        lan.run(&["sh", "-c", tap]).ok();
+
+        let mut dnsmasq = lan.command(&["dnsmasq", "--no-daemon", "--conf-file=/dev/null"]);
+        dnsmasq.args(["--no-resolv", "--no-hosts", "--interface=br0"]);
+        dnsmasq.arg(format!("--dhcp-range={ADDRESS},static"));
+        dnsmasq.arg(format!("--dhcp-host={MAC},{ADDRESS}"));
+        let leases = name.folder().join("leases");
+        dnsmasq.arg(format!("--dhcp-leasefile={}", leases.display()));
+        let mut guest = Self {
+            name,
+            qemu: None,
+            _dhcp: Beside::start(&mut dnsmasq),
+            lan,
+        };
+        guest.boot();
+        guest
+    }
+
+    /// Starts QEMU as the Pi's firmware starts Linux: with the kernel command
+    /// line from the FAT partition.
+    fn boot(&mut self) {
+        let disk = self.name.folder().join("disk.img").display().to_string();
+        let partition = format!("{disk}{BOOT_PARTITION}");
+        let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
+        let mut qemu = self.lan.command(&[]);
+        qemu.arg(artifact("qemu"))
+            .args(["-nodefaults", "-no-reboot", "-display", "none"])
+            .args(["-serial", "stdio", "-m", "512", "-smp", "1"])
+            .args(["-accel", "tcg,tb-size=1024"])
+            .args([
+                "-cpu",
+                "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt",
+            ])
+            .args(["-append", cmdline.ok()])
+            .args([
+                "-drive",
+                &format!("file={disk},format=raw,if=virtio,cache=unsafe"),
+            ])
+            .args(["-netdev", "tap,id=lan,ifname=tap0,script=no,downscript=no"])
+            .args([
+                "-device",
+                &format!("virtio-net-pci,netdev=lan,mac={MAC},romfile="),
+            ])
+            .args(["-device", "virtio-rng-pci"]);
+        qemu.arg("-kernel").arg(artifact("vmlinuz"));
+        qemu.arg("-initrd").arg(artifact("initrd"));
+        self.qemu = Some(Beside::start(&mut qemu));
+        within(GUEST_TIMEOUT, "the guest accepts ssh", || {
+            assert!(!self.is_off(), "QEMU exited during the boot");
+            (self.ssh("true").code == 0).then_some(())
+        });
+    }
+
+    fn is_off(&mut self) -> bool {
+        self.qemu.as_mut().is_none_or(Beside::is_over)
+    }
+
+    /// Reboots through systemd and waits for ssh.
+    ///
+    /// # Panics
+    /// When the guest does not shut down or boot.
+    pub fn reboot(&mut self) {
+        // The connection may close before ssh receives the exit status.
+        self.ssh("sudo systemctl reboot");
+        within(GUEST_TIMEOUT, "the guest shuts down", || {
+            self.is_off().then_some(())
+        });
+        self.boot();
+    }
+
+    /// Runs a shell command on the guest as the user `pi`.
+    #[track_caller]
+    pub fn ssh(&self, command: &str) -> Ran {
+        run_for(GUEST_TIMEOUT, self.on_lan("ssh").args(["guest", command]))
+    }
+
+    /// Runs skep's client on the host against the guest, through `ssh://`.
+    #[track_caller]
+    pub fn skep(&self, arguments: &[&str]) -> Ran {
+        let mut client = self.on_lan(skep());
+        client.args(["-H", "ssh://guest"]).args(arguments);
+        run_for(GUEST_TIMEOUT, &mut client)
+    }
+
+    /// Runs `cross/install` with the binary under test.
+    #[track_caller]
+    pub fn install(&self, flags: &[&str]) -> Ran {
+        let mut install = self.on_lan(root().join("cross/install"));
+        install.env("SKEP_BIN", skep()).args(flags).arg("guest");
+        run_for(GUEST_TIMEOUT, &mut install)
+    }
+
+    /// Requests `/` from a port of the guest.
+    #[track_caller]
+    pub fn visit(&self, port: u16) -> Ran {
+        self.lan.get(&format!("http://{ADDRESS}:{port}/"))
+    }
+
+    /// A command on the LAN for which `ssh guest` logs in to the guest.
+    fn on_lan(&self, program: impl AsRef<Path>) -> Command {
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut command = self.lan.command(&[]);
+        command.env("PATH", format!("{}:{path}", self.name.folder().display()));
+        command.arg(program.as_ref());
+        command
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        if let Some(qemu) = self.qemu.take()
+            && std::thread::panicking()
+        {
+            eprintln!("-- the guest's console\n{}\n--", qemu.said());
+        }
+        self.name.end_everything();
+        self.name.release();
+    }
+}
+
+fn artifact(name: &str) -> PathBuf {
+    let path = target().join("guest").join(name);
+    let shown = path.display();
+    assert!(path.exists(), "{shown} is missing: run tests/guest/image");
+    path
+}
+
+/// Writes an `ssh` into `directory` that ignores the user's own configuration.
+fn write_ssh_wrapper(directory: &Path) {
+    let script = format!(
+        "#!/bin/sh\nexec /usr/bin/ssh -F none -i '{}' -oHostName={ADDRESS} -oUser=pi \
+         -oBatchMode=yes -oIdentitiesOnly=yes -oStrictHostKeyChecking=no \
+         -oUserKnownHostsFile=/dev/null -oLogLevel=ERROR -oConnectTimeout=120 \
+         -oServerAliveInterval=10 \"$@\"\n",
+        artifact("key").display()
+    );
+    let path = directory.join("ssh");
+    fs::write(&path, script).expect("the ssh wrapper can be written");
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("chmod succeeds");
+}
