@@ -276,7 +276,7 @@ impl Store {
 impl Storage for Store {
     fn initial_state(&self) -> Result<RaftState> {
         Ok(RaftState {
-            hard_state: self.hard.clone(),
+            hard_state: self.hard,
             conf_state: self.conf_state(),
         })
     }
