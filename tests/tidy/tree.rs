@@ -20,6 +20,7 @@ const TOP_LEVEL: &[&str] = &[
     "control",
     "cross",
     "deny.toml",
+    "docs",
     "images",
     "target",
     "tests",

@@ -1,0 +1,49 @@
+//! skep on a whole operating system in QEMU: systemd, cgroup v2, NetworkManager.
+//!
+//! Run these with `tests/run guest`, which builds the disk first.
+
+use skep_tests::{GUEST_TIMEOUT, Guest, sample, within};
+
+const MEMORY_LIMIT: u64 = 32 << 20;
+
+/// Waits for the service to answer, and checks that its memory limit holds.
+fn check_service(guest: &Guest) {
+    within(GUEST_TIMEOUT, "the service answers", || {
+        (guest.visit(8080).out.trim() == "web 1").then_some(())
+    });
+    let limit = guest.ssh(
+        "pid=$(skep inspect -f '{{.State.Pid}}' $(skep ps -q)) && \
+         cat /sys/fs/cgroup$(cut -d: -f3 /proc/$pid/cgroup)/memory.max",
+    );
+    assert_eq!(limit.ok(), MEMORY_LIMIT.to_string());
+}
+
+#[test]
+fn an_installed_service_answers_again_after_a_reboot() {
+    let mut guest = Guest::start();
+    for (command, expected) in [
+        ("stat -fc %T /sys/fs/cgroup", "cgroup2fs"),
+        ("findmnt -no FSTYPE /boot/firmware", "vfat"),
+        ("nmcli -g GENERAL.STATE device show eth0", "100 (connected)"),
+    ] {
+        assert_eq!(guest.ssh(command).ok(), expected);
+    }
+
+    guest.install(&["--limit-memory"]).ok();
+    guest.ssh("sudo usermod -aG docker pi").ok();
+    guest.ssh("skep swarm init").ok();
+    let image = sample("web1");
+    guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();
+    let create = "skep service create -d --name web -p 8080:8000 --limit-memory";
+    guest.ssh(&format!("{create} {MEMORY_LIMIT} web:1")).ok();
+    check_service(&guest);
+    let node = "skep node ls --format '{{.ID}} {{.Status}} {{.ManagerStatus}}'";
+    let node_before = guest.ssh(node);
+
+    guest.reboot();
+    check_service(&guest);
+    assert_eq!(guest.ssh(node).ok(), node_before.ok());
+    guest.ssh("grep -w cgroup_enable=memory /proc/cmdline").ok();
+    let restarts = guest.ssh("systemctl show -P NRestarts skep");
+    assert_eq!(restarts.ok(), "0", "the agent crashed during the boot");
+}

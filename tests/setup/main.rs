@@ -1,0 +1,89 @@
+//! What `cross/build` does on a system without dpkg, before it compiles.
+//!
+//! Each test runs the script with a `PATH` of a few real tools and stand-ins for
+//! Rust. `tests/setup/bare` covers a complete build on Debian.
+
+use skep_tests::{Ran, root, run};
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::PathBuf;
+use std::process::Command;
+
+const BASE_TOOLS: &str = "bash cut dirname env head mkdir rm sed sort touch";
+
+/// A directory that serves as `PATH`, as Rust's sysroot and as `target`.
+struct System(PathBuf);
+
+impl System {
+    fn new(name: &str) -> Self {
+        let name = format!("skep-setup-{}-{name}", std::process::id());
+        let system = Self(std::env::temp_dir().join(name));
+        let library = system.0.join("lib/rustlib/src/rust/library");
+        fs::create_dir_all(&library).unwrap();
+        fs::write(library.join("Cargo.lock"), "").unwrap();
+        for tool in BASE_TOOLS.split(' ') {
+            let path = run(Command::new("sh").args(["-c", "command -v $0", tool]));
+            symlink(path.ok(), system.0.join(tool)).unwrap();
+        }
+        system
+    }
+
+    fn add(&self, program: &str, script: &str) {
+        let path = self.0.join(program);
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    fn add_rust(&self, version: &str) {
+        let sysroot = self.0.display();
+        let script = format!("[ $1 = --version ] && echo rustc {version} || echo {sysroot}");
+        self.add("rustc", &script);
+        self.add("cargo", "");
+    }
+
+    fn build(&self, arguments: &[&str]) -> Ran {
+        let mut build = Command::new(root().join("cross/build"));
+        build.env_clear().env("PATH", &self.0);
+        run(build.env("CARGO_TARGET_DIR", &self.0).args(arguments))
+    }
+}
+
+impl Drop for System {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.0));
+    }
+}
+
+#[test]
+fn all_missing_tools_are_listed_at_once() {
+    let ran = System::new("empty").build(&["aarch64"]);
+    for tool in ["\n  file", "C compiler", "python3", "Rust 1."] {
+        ran.refuses(tool);
+    }
+    assert!(!ran.err.contains("building"), "{ran}");
+}
+
+#[test]
+fn an_old_toolchain_is_refused_before_the_build() {
+    let system = System::new("old");
+    system.add_rust("1.85.1");
+    let ran = system.build(&["aarch64"]);
+    ran.refuses("rustup update");
+    assert!(!ran.err.contains("building"), "{ran}");
+}
+
+#[test]
+fn the_build_starts_without_dpkg() {
+    let system = System::new("complete");
+    system.add_rust("1.100.0");
+    for tool in ["file", "cc"] {
+        system.add(tool, "while read -r line; do :; done");
+    }
+    let venv = r#"[ "$1" = -c ] || { mkdir -p "$3/bin" && /bin/ln -s /bin/true "$3/bin/pip"; }"#;
+    system.add("python3", venv);
+    system.add("cargo-zigbuild", r#"echo "cargo-zigbuild $*""#);
+    let ran = system.build(&["--check", "aarch64"]);
+    ran.ok();
+    assert!(ran.err.contains("cargo-zigbuild check"), "{ran}");
+    assert!(ran.err.contains("aarch64-unknown-linux-musl"), "{ran}");
+}
