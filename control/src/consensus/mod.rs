@@ -296,7 +296,7 @@ impl Consensus {
         self.restore(&mut from, &mut ready);
         let is_worth = from.must_sync();
         if let Some(hard) = from.hs() {
-            self.raw.mut_store().set_hard_state(hard);
+            self.raw.mut_store().set_hard_state(*hard);
         }
         // What is committed is found again by the next election: a hard state
         // that says nothing else is not worth a write.
