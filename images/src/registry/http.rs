@@ -209,11 +209,22 @@ async fn connect(url: &Uri, seal: &Seal<'_>, patience: Duration) -> Result<Box<d
     Err(refused)
 }
 
+/// Resolves a host name and a port. It may block.
+pub type Resolver = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
+
+static RESOLVER: std::sync::OnceLock<Resolver> = std::sync::OnceLock::new();
+
+/// Replaces the C library's resolver for this process. The first call counts.
+pub fn resolve_with(resolver: Resolver) {
+    let _ = RESOLVER.set(resolver);
+}
+
 async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![(ip, port).into()]);
     }
-    if host != "localhost" && !reaches_names() {
+    let is_local = host == "localhost" || host.trim_end_matches('.').ends_with(".local");
+    if !is_local && !reaches_names() {
         return Err(Error::internal("network is unreachable"));
     }
     resolve(host.to_owned(), port).await.map_err(|e| {
@@ -230,7 +241,10 @@ async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
     let (found, finds) = bounded(1);
     let thread = std::thread::Builder::new().name("lookup".into());
     thread.spawn(move || {
-        let addresses = (host, port).to_socket_addrs().map(Vec::from_iter);
+        let addresses = match RESOLVER.get() {
+            Some(resolver) => resolver(&host, port),
+            None => (host, port).to_socket_addrs().map(Vec::from_iter),
+        };
         // Whoever asked may have lost patience.
         let _ = found.try_send(addresses);
     })?;

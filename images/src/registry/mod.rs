@@ -17,7 +17,7 @@ mod session;
 mod source;
 mod trust;
 
-pub use http::post;
+pub use http::{Resolver, post, resolve_with};
 pub use login::Login;
 pub use pull::{Progress, Pulled, Step, Transfer};
 pub use push::Pushed;

@@ -47,16 +47,21 @@ impl Blobs {
         let folder = root.join("blobs/sha256");
         let drafts = root.join("blobs/ingest");
         make_folder(&folder)?;
-        if drafts.exists() && !is_read_only {
-            fs::remove_dir_all(&drafts).map_err(|e| at(&drafts, e))?;
-        }
         make_folder(&drafts)?;
+        // Emptied, not made anew: a full disk may not give the freed block back.
+        for draft in fs::read_dir(&drafts).into_iter().flatten().flatten() {
+            let path = draft.path();
+            if let Err(e) = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
+                log::warn!("{}", at(&path, e));
+            }
+        }
         let partial = root.join("blobs/partial");
         let husks = Husks::new(root);
         // An older agent had none, and what is here is of use without them.
-        if !is_read_only {
-            make_folder(&partial)?;
-            make_folder(&husks.folder)?;
+        if !is_read_only
+            && let Err(e) = make_folder(&partial).and_then(|()| make_folder(&husks.folder))
+        {
+            log::warn!("{e}");
         }
         Ok(Self {
             folder,

@@ -163,8 +163,9 @@ impl Store {
         let store = Self {
             inner: Arc::new(inner),
         };
-        if !is_read_only {
-            store.inner.recover()?;
+        // On a full disk the store must still open, so that images can be removed.
+        if !is_read_only && let Err(e) = store.inner.recover() {
+            log::error!("image store: cannot remove unfinished files: {e}");
         }
         Ok(store)
     }
