@@ -89,7 +89,7 @@ impl Pool {
             pool.reserved.extend(reserved.filter_map(|ip| address(ip)));
         }
         let attachments = state
-            .services()
+            .services_with_fixed_address()
             .flat_map(|of| &of.spec.task_template.networks);
         let here = attachments.filter(|of| of.target == network.id.as_str());
         pool.reserved.extend(here.flat_map(wishes));

@@ -6,6 +6,8 @@
 //! fencing token as `SKEP_FENCE`. Whose service names no log driver gets the
 //! cluster's as it is now; a node passes over what changes of a task it has.
 
+use crate::access::Restrictions;
+use crate::limits::{NODE_SPEC_BYTES_MAX, weight};
 use crate::model::*;
 use crate::state::{Change, State};
 use crate::touched::Touched;
@@ -19,7 +21,7 @@ use std::sync::Arc;
 pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     let defaults = state.cluster().map(|cluster| &cluster.spec.task_defaults);
     let log_driver = defaults.and_then(|defaults| defaults.log_driver.as_ref());
-    let assigned = state.assignments_on(node).filter_map(|assignment| {
+    let assigned = sendable(state, node).into_iter().filter_map(|assignment| {
         let revision = state.revision(&assignment.service, assignment.revision)?;
         Some(Assigned {
             id: assignment.id.clone(),
@@ -40,6 +42,27 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
         history_limit: state.cluster().map_or(0, Cluster::history_limit),
         assignments: assigned.collect(),
     }
+}
+
+/// Returns a node's assignments, as far as one message holds them. Only a log of an
+/// older version has more; then the oldest live ones come first.
+fn sendable<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignment> {
+    let mut all: Vec<&Assignment> = state.assignments_on(node).collect();
+    let mut weights = BTreeMap::new();
+    let mut bytes_of = |of: &'a Assignment| {
+        let known = weights.entry((&of.service, of.revision));
+        *known.or_insert_with(|| weight(&state.revision(&of.service, of.revision)))
+    };
+    let mut left = 2 * NODE_SPEC_BYTES_MAX;
+    if all.iter().map(|of| bytes_of(of)).sum::<u64>() > left {
+        all.sort_by_key(|of| (!of.is_live(), of.born));
+        all.retain(|of| {
+            left.checked_sub(bytes_of(of))
+                .inspect(|rest| left = *rest)
+                .is_some()
+        });
+    }
+    all
 }
 
 fn task(assignment: &Assignment, revision: &Revision, log_driver: Option<&Driver>) -> TaskSpec {
@@ -90,6 +113,7 @@ pub(crate) fn bulletin(state: &State) -> Bulletin {
     };
     let services = state.services();
     let measured = services.filter(|service| service.spec.autoscale().is_some());
+    let measured = measured.map(|service| service.id.clone());
     Bulletin {
         term: 0,
         version: state.version(),
@@ -104,7 +128,7 @@ pub(crate) fn bulletin(state: &State) -> Bulletin {
         attachments: Arc::new(state.attachments().cloned().collect()),
         data_path_port: cluster.data_path_port,
         ca_crosses_pem: cluster.ca_crosses_pem.clone(),
-        measured: Arc::new(measured.map(|service| service.id.clone()).collect()),
+        measured: Arc::new(measured.chain(Restrictions::encode(state)).collect()),
     }
 }
 
@@ -162,6 +186,8 @@ pub(crate) struct Concerned {
     pub(crate) all: bool,
     /// What every node must know may be something else.
     pub(crate) bulletin: bool,
+    /// The bulletin's services or networks may have changed, which can wait.
+    pub(crate) directory: bool,
     /// Whose rows are other ones.
     pub(crate) rows: Touched,
 }
@@ -173,12 +199,17 @@ impl Concerned {
             nodes: BTreeSet::new(),
             all: true,
             bulletin: true,
+            directory: true,
             rows: Touched::all(),
         }
     }
 
     /// Adds what `change` will do to the tables as they are.
     pub(crate) fn by(&mut self, state: &State, change: &Change) {
+        // Then the bulletin also says what each node was given.
+        self.directory |= state
+            .cluster()
+            .is_some_and(|of| of.worker_access() != WorkerAccess::Full);
         match change {
             Change::PutAssignment(assignment) => {
                 self.node_of(state, &assignment.id);
@@ -211,9 +242,8 @@ impl Concerned {
             Change::PutService(_)
             | Change::RemoveService(_)
             | Change::PutNetwork(_)
-            | Change::RemoveNetwork(_)
-            | Change::PutAttachment(_)
-            | Change::RemoveAttachment(..) => self.bulletin = true,
+            | Change::RemoveNetwork(_) => self.directory = true,
+            Change::PutAttachment(_) | Change::RemoveAttachment(..) => self.bulletin = true,
             Change::PutRevision(_)
             | Change::SetUpdateStatus { .. }
             | Change::SetUnlockKey(_)

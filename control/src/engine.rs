@@ -13,8 +13,11 @@ mod lock;
 mod manager;
 mod member;
 mod members;
+mod outage;
+mod restrict;
 mod route;
 mod start;
+mod unresolved;
 mod work;
 
 pub use crate::gossip::{Condition, Images, Keys, Load};
@@ -31,10 +34,13 @@ pub use crate::wire::{Contact, Heard, Message, Peer};
 pub use crate::worker::{Observation, Step};
 pub use hear::KeySource;
 
+use crate::access::Restrictions;
 use crate::consensus::{Consensus as Quorum, Record};
 use crate::disk::Disk;
 use crate::gossip::Gossip;
+use crate::limits::NodeRoom;
 use crate::model::*;
+use crate::outages::Outages;
 use crate::random::Random;
 use crate::reach::Reach;
 use crate::report::Reporter;
@@ -209,6 +215,8 @@ enum Outcast {
 
 /// A node's decisions.
 pub struct Engine {
+    /// The time of the last step.
+    now: Millis,
     random: Random,
     listen_addr: String,
     about: NodeDescription,
@@ -221,6 +229,10 @@ pub struct Engine {
     member: Option<Member>,
     /// What it was last told of the cluster.
     bulletin: Option<Box<Bulletin>>,
+    /// As the bulletin says; `None`: workers have full access.
+    restrictions: Option<Restrictions>,
+    /// Since when only managers that this node does not know have spoken to it.
+    orphaned_since: Option<Millis>,
     /// By a leader, since the start.
     is_told: bool,
     led: Led,
@@ -240,6 +252,7 @@ pub struct Engine {
     leaving: Option<Leaving>,
     reporter: Reporter,
     reach: Reach,
+    outages: Outages,
     keys: Option<KeySource>,
     gossip: Option<Gossip>,
     /// What this node says of itself may be something else.
@@ -287,6 +300,7 @@ impl Engine {
     pub fn step(&mut self, now: Millis, wall: WallTime, input: Input) -> Effects {
         let at = Moment { now, wall };
         let mut effects = Effects::default();
+        self.now = now;
         self.tick(now);
         match input {
             Input::Request { ticket, request } => self.request(at, ticket, request, &mut effects),
@@ -349,6 +363,11 @@ impl Engine {
             gossip: self.gossip.as_ref(),
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),
             bulletin: self.bulletin.as_deref(),
+            access: self
+                .restrictions
+                .as_ref()
+                .map_or(WorkerAccess::Full, |of| of.access),
+            leader_wait_ms: self.leader_wait_ms(self.now),
             behind: self.behind,
             damage: self.damage.as_deref().filter(|_| is_lost),
             voters: manager.map(|manager| manager.quorum.voters()),
@@ -406,6 +425,7 @@ impl Engine {
     }
 
     fn describe(&mut self, about: NodeDescription) {
+        self.worker.set_room(NodeRoom::of(&about));
         self.about = about;
         self.reporter.note_about();
         self.is_record_stale = true;
@@ -433,6 +453,9 @@ impl Engine {
 
     /// Lets every organ go on until none has anything more to say.
     fn settle(&mut self, at: Moment, effects: &mut Effects) {
+        if self.lead().and_then(lead::Lead::directory_due).is_some() {
+            self.concern(at, &crate::assign::Concerned::default());
+        }
         loop {
             self.renew(at);
             let committed = self.manage(at, effects);
@@ -467,6 +490,7 @@ impl Engine {
             self.worker.due(),
             manager,
             told,
+            self.lead().and_then(lead::Lead::directory_due),
             report,
             self.reach.due(),
             self.leaving_due(),
@@ -483,7 +507,7 @@ impl Engine {
         if !self.worker.renews(at.now) {
             return;
         }
-        if self.leads() {
+        if self.has_lease() {
             self.worker.confirmed(at, at.now);
         } else {
             self.reporter.note_told();

@@ -12,6 +12,7 @@
 //! nodes say of themselves to [`gossip`]. A leader decides in [`plan`], each node
 //! in [`worker`].
 
+mod access;
 mod allocate;
 mod assign;
 mod bytes;
@@ -27,7 +28,9 @@ pub mod golang;
 pub mod gossip;
 pub mod journal;
 pub mod json;
+pub mod limits;
 pub mod model;
+mod outages;
 pub mod plan;
 pub mod pulls;
 pub mod random;
@@ -38,6 +41,8 @@ pub mod request;
 pub mod routes;
 mod seal;
 pub mod share;
+mod skew;
+mod stalls;
 pub mod state;
 mod subnet;
 mod tell;

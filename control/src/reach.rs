@@ -49,7 +49,7 @@ pub(crate) struct Reach {
     gone: BTreeSet<NodeId>,
     /// Said that it is back soon, and is waited for until then.
     expected: BTreeMap<NodeId, Millis>,
-    /// Fell silent, and is waited for until then, as the operator wants.
+    /// Fell silent, and keeps its tasks until then.
     missed: BTreeMap<NodeId, Millis>,
     /// Answer nothing to this node, which leads, whoever else reaches them.
     silent: BTreeSet<NodeId>,
@@ -205,11 +205,26 @@ impl Reach {
         is_news
     }
 
-    /// It fell silent, and is waited for: what runs there stays meanwhile.
-    pub(crate) fn miss(&mut self, now: Millis, node: &NodeId, patience_ms: u64) {
-        if patience_ms > 0 && self.gone.contains(node) {
-            self.missed.insert(node.clone(), now.plus(patience_ms));
+    /// Keeps a silent node `Unknown`, and its tasks in place, at least until then.
+    /// Returns whether its state changes.
+    pub(crate) fn miss(&mut self, node: &NodeId, until: Millis) -> bool {
+        if !self.gone.contains(node) {
+            return false;
         }
+        let before = self.missed.get(node).copied();
+        self.missed.insert(
+            node.clone(),
+            before.map_or(until, |before| before.max(until)),
+        );
+        if before.is_none() {
+            self.touch(node);
+        }
+        before.is_none()
+    }
+
+    /// Returns whether a node was up and is not any more.
+    pub(crate) fn is_gone(&self, node: &NodeId) -> bool {
+        self.gone.contains(node)
     }
 
     /// Forgets a node.
@@ -307,7 +322,7 @@ impl Reach {
                     .into()
             }
             NodeState::Unknown if self.missed.contains_key(node) => {
-                "it fell silent: its tasks stay for three heartbeat periods".into()
+                "it does not answer: its tasks stay in case the link has only stalled".into()
             }
             NodeState::Unknown => "node is not heard of yet since this manager leads".into(),
             _ => String::new(),

@@ -11,6 +11,9 @@ pub const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker 
 /// is none.
 pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.";
 
+/// How the refusal of a manager begins that knows another one to be the leader.
+pub const NOT_THE_LEADER: &str = "this node does not lead the swarm";
+
 /// What a node says that is in a swarm which does not know it any more.
 pub const WAS_REMOVED: &str = "This node was removed from its swarm. Use \"docker swarm leave\" to forget that swarm; then it can join again with a token (\"docker swarm join-token worker\" on a manager shows it).";
 

@@ -34,24 +34,43 @@ const FUNCTIONS: &[&str] = &["join"];
 /// And in secrets and configs that are templates.
 const OF_FILES: &[&str] = &["join", "env", "secret", "config"];
 
-/// Whether the templates of a spec can be filled in.
+/// What the templates of one spec, or one file, may compute together, in bytes.
+const WORK_BYTES_MAX: usize = 8 << 20;
+/// By how much templates may enlarge a spec beyond its labels, in bytes. A node
+/// keeps the result for each task.
+const GROWTH_BYTES_MAX: usize = 64 << 10;
+/// One template of a spec, in bytes: the kernel's limit for a variable.
+const SOURCE_BYTES_MAX: usize = 128 << 10;
+
+/// Checks that the templates of a spec can be expanded.
 ///
 /// # Errors
 /// Where and why not, in swarmkit's words.
-pub(crate) fn check(spec: &ContainerSpec) -> Result<(), String> {
+pub(crate) fn check(spec: &ServiceSpec) -> Result<(), String> {
     // As long as those of tasks: a template may take a part of one.
     let id = "0".repeat(ID_LEN);
     let subject = Subject {
         service: id.as_str().into(),
-        service_name: "service".into(),
+        service_name: spec.name.clone(),
+        service_labels: spec.labels.clone(),
         node: id.as_str().into(),
         hostname: "node".into(),
         task: id.as_str().into(),
-        task_name: format!("service.1.{id}"),
+        task_name: format!("{}.1.{id}", spec.name),
         slot: 1,
         ..Subject::default()
     };
-    subject.fill(&mut spec.clone())
+    subject.fill(&mut spec.task_template.container_spec.clone())
+}
+
+/// Returns whether two specs have the same templates and give them the same data.
+pub(crate) fn is_same(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let (a, b) = (
+        &one.task_template.container_spec,
+        &other.task_template.container_spec,
+    );
+    one.labels == other.labels
+        && (&a.env, &a.mounts, &a.hostname) == (&b.env, &b.mounts, &b.hostname)
 }
 
 /// What a secret or config that is a template may name besides.
@@ -89,7 +108,7 @@ impl Subject {
     /// # Errors
     /// Why not, in swarmkit's words.
     pub fn fill_file(&self, text: &str, given: &Given) -> Result<String, String> {
-        self.expand(text, Some(given))
+        Expander::new(self, Some(given)).expand(text)
     }
 
     /// Fills in every template of a spec.
@@ -99,68 +118,15 @@ impl Subject {
     pub fn fill(&self, spec: &mut ContainerSpec) -> Result<(), String> {
         let within =
             |place: &'static str| move |e: String| format!("expanding {place} failed: {e}");
+        let mut expander = Expander::new(self, None);
         for variable in &mut spec.env {
-            self.fill_value(variable).map_err(within("env"))?;
+            expander.fill_value(variable).map_err(within("env"))?;
         }
         for mount in &mut spec.mounts {
-            self.fill_mount(mount).map_err(within("mounts"))?;
+            expander.fill_mount(mount).map_err(within("mounts"))?;
         }
         let hostname = &mut spec.hostname;
-        self.fill_text(hostname).map_err(within("hostname"))
-    }
-
-    /// A variable's name is never a template.
-    fn fill_value(&self, variable: &mut String) -> Result<(), String> {
-        let Some((name, value)) = variable.split_once('=') else {
-            return Ok(());
-        };
-        if value.contains("{{") {
-            *variable = format!("{name}={}", self.expand(value, None)?);
-        }
-        Ok(())
-    }
-
-    fn fill_mount(&self, mount: &mut Mount) -> Result<(), String> {
-        self.fill_text(&mut mount.source)?;
-        self.fill_text(&mut mount.target)?;
-        let Some(options) = &mut mount.volume_options else {
-            return Ok(());
-        };
-        let driver = options.driver_config.iter_mut();
-        let texts = driver.flat_map(|driver| driver.options.values_mut());
-        for text in options.labels.values_mut().chain(texts) {
-            self.fill_text(text)?;
-        }
-        Ok(())
-    }
-
-    fn fill_text(&self, text: &mut String) -> Result<(), String> {
-        if text.contains("{{") {
-            *text = self.expand(text, None)?;
-        }
-        Ok(())
-    }
-
-    fn expand(&self, text: &str, given: Option<&Given>) -> Result<String, String> {
-        let labels = self.service_labels.iter();
-        let labels = labels.map(|(name, value)| (name.clone(), value.as_str().into()));
-        let told = Told {
-            labels: Value::Map(labels.collect()),
-            given,
-        };
-        let functions = match given {
-            Some(_) => OF_FILES,
-            None => FUNCTIONS,
-        };
-        let filled = Template::parse(text, functions).and_then(|template| {
-            let filled = template.execute(&self.data(&told.labels), &told);
-            filled.map_err(|fault| fault.what)
-        });
-        filled.map_err(|e| match given {
-            None => format!("{e} in {text:?}"),
-            // What is in a secret is nobody's to read.
-            Some(_) => e,
-        })
+        expander.fill_text(hostname).map_err(within("hostname"))
     }
 
     /// By swarmkit's names.
@@ -189,6 +155,92 @@ impl Subject {
         }
         data.at_mut("Service").set("Labels", labels.clone());
         data
+    }
+}
+
+/// Expands the templates of one spec or file, within one budget.
+struct Expander<'a> {
+    data: Value,
+    told: Told<'a>,
+    /// What is left of [`WORK_BYTES_MAX`].
+    work_left: usize,
+    /// What is left of [`GROWTH_BYTES_MAX`] and the size of the labels.
+    growth_left: usize,
+}
+
+impl<'a> Expander<'a> {
+    fn new(subject: &Subject, given: Option<&'a Given>) -> Self {
+        let labels = subject.service_labels.iter();
+        let label_bytes: usize = labels
+            .clone()
+            .map(|(name, value)| name.len() + value.len())
+            .sum();
+        let labels = labels.map(|(name, value)| (name.clone(), value.as_str().into()));
+        let labels = Value::Map(labels.collect());
+        Self {
+            data: subject.data(&labels),
+            told: Told { labels, given },
+            work_left: WORK_BYTES_MAX,
+            growth_left: GROWTH_BYTES_MAX + label_bytes,
+        }
+    }
+
+    /// A variable's name is never a template.
+    fn fill_value(&mut self, variable: &mut String) -> Result<(), String> {
+        if let Some((name, value)) = variable.split_once('=').filter(|of| of.1.contains("{{")) {
+            let mut value = value.to_owned();
+            self.fill_text(&mut value)?;
+            *variable = format!("{name}={value}");
+        }
+        Ok(())
+    }
+
+    fn fill_mount(&mut self, mount: &mut Mount) -> Result<(), String> {
+        self.fill_text(&mut mount.source)?;
+        self.fill_text(&mut mount.target)?;
+        let Some(options) = &mut mount.volume_options else {
+            return Ok(());
+        };
+        let driver = options.driver_config.iter_mut();
+        let texts = driver.flat_map(|driver| driver.options.values_mut());
+        for text in options.labels.values_mut().chain(texts) {
+            self.fill_text(text)?;
+        }
+        Ok(())
+    }
+
+    fn fill_text(&mut self, text: &mut String) -> Result<(), String> {
+        if !text.contains("{{") {
+            return Ok(());
+        }
+        let too_large = |name: &str, bytes: usize| {
+            format!(
+                "the limit \"{name}\" is {} KiB: put large values into a config",
+                bytes >> 10
+            )
+        };
+        if text.len() > SOURCE_BYTES_MAX {
+            return Err(too_large("template in a spec", SOURCE_BYTES_MAX));
+        }
+        let filled = self.expand(text).map_err(|e| format!("{e} in {text:?}"))?;
+        let left = self
+            .growth_left
+            .checked_sub(filled.len().saturating_sub(text.len()));
+        self.growth_left =
+            left.ok_or_else(|| too_large("template output of a spec", GROWTH_BYTES_MAX))?;
+        *text = filled;
+        Ok(())
+    }
+
+    /// The error does not quote the text, which may be a secret.
+    fn expand(&mut self, text: &str) -> Result<String, String> {
+        let functions = match self.told.given {
+            Some(_) => OF_FILES,
+            None => FUNCTIONS,
+        };
+        let template = Template::parse(text, functions)?;
+        let filled = template.execute_within(&self.data, &self.told, &mut self.work_left);
+        filled.map_err(|fault| fault.what)
     }
 }
 
@@ -248,6 +300,40 @@ mod tests {
         }
     }
 
+    fn expand(subject: &Subject, text: &str) -> Result<String, String> {
+        Expander::new(subject, None).expand(text)
+    }
+
+    fn service_of(container: &ContainerSpec) -> ServiceSpec {
+        let mut spec = ServiceSpec::default();
+        spec.task_template.container_spec = container.clone();
+        spec
+    }
+
+    #[test]
+    fn a_template_that_costs_too_much_is_refused_by_the_name_of_its_limit() {
+        let doubling =
+            r#"{{$a := "0123456789"}}"#.to_owned() + &r#"{{$a = printf "%s%s" $a $a}}"#.repeat(40);
+        let looping = "{{range 1000}}".repeat(4) + &"{{end}}".repeat(4);
+        let wide = r#"{{printf "%50000d" 1}}"#.to_owned();
+        for (values, limit) in [
+            (vec![doubling], "template work"),
+            (vec![looping], "template work"),
+            (vec![wide; 100], "template output of a spec"),
+            (vec!["{{1}}".repeat(40_000)], "template in a spec"),
+        ] {
+            let container = ContainerSpec {
+                env: values.iter().map(|value| format!("A={value}")).collect(),
+                ..ContainerSpec::default()
+            };
+            let error = check(&service_of(&container)).expect_err(limit);
+            assert!(
+                error.contains(&format!("limit \"{limit}\"")),
+                "{error:.300}"
+            );
+        }
+    }
+
     #[test]
     fn every_field_has_its_value() {
         for (template, value) in [
@@ -280,13 +366,13 @@ mod tests {
             ),
             (r#"{{join "/" .Node.ID .Task.ID}}"#, "n1/t1"),
         ] {
-            assert_eq!(subject().expand(template, None).as_deref(), Ok(value));
+            assert_eq!(expand(&subject(), template).as_deref(), Ok(value));
         }
         let global = Subject {
             slot: 0,
             ..subject()
         };
-        assert_eq!(global.expand("{{.Task.Slot}}", None).as_deref(), Ok("n1"));
+        assert_eq!(expand(&global, "{{.Task.Slot}}").as_deref(), Ok("n1"));
     }
 
     #[test]
@@ -304,9 +390,9 @@ mod tests {
             ("COM", "<no value>"),
         ] {
             let template = format!("{{{{.Service.Labels.{label}}}}}");
-            assert_eq!(subject.expand(&template, None).as_deref(), Ok(value));
+            assert_eq!(expand(&subject, &template).as_deref(), Ok(value));
         }
-        let refused = subject.expand("{{.Service.Labels.my-key}}", None);
+        let refused = expand(&subject, "{{.Service.Labels.my-key}}");
         let why = refused.expect_err("Go refuses it, too");
         assert!(why.contains("bad character U+002D '-'"), "{why}");
         assert!(why.contains("{{index MAP \"KEY\"}}"), "{why}");
@@ -330,7 +416,7 @@ mod tests {
             ("{{}}", "missing value for command"),
             ("{{json .Task}}", "function \"json\" not defined"),
         ] {
-            let error = subject().expand(template, None).expect_err(template);
+            let error = expand(&subject(), template).expect_err(template);
             assert!(error.contains(why), "{template}: {error}");
         }
     }
@@ -356,7 +442,7 @@ mod tests {
         assert_eq!(missing, Err("secret target /etc/x not found".into()));
         let wrong = fill("hidden {{.Nobody}}").expect_err("no such field");
         assert!(!wrong.contains("hidden"), "{wrong}");
-        let alone = subject().expand(r#"{{secret "pass"}}"#, None);
+        let alone = expand(&subject(), r#"{{secret "pass"}}"#);
         assert!(alone.is_err(), "nothing but files names files");
     }
 
@@ -377,7 +463,7 @@ mod tests {
             }],
             ..ContainerSpec::default()
         };
-        assert_eq!(check(&spec), Ok(()));
+        assert_eq!(check(&service_of(&spec)), Ok(()));
         assert_eq!(subject().fill(&mut spec), Ok(()));
         assert_eq!(spec.hostname, "web-2");
         assert_eq!(spec.env, ["{{A}}=board", "{{B}}"]);
@@ -387,9 +473,9 @@ mod tests {
         let labels = mount.volume_options.as_ref().map(|of| &of.labels["of"]);
         assert_eq!(labels.map(String::as_str), Some("web.2.t1"));
         spec.env = vec!["A={{slice .Task.ID 0 8}}".into()];
-        assert_eq!(check(&spec), Ok(()));
+        assert_eq!(check(&service_of(&spec)), Ok(()));
         spec.env = vec!["A={{.Nobody}}".into()];
-        let why = check(&spec).expect_err("no such field");
+        let why = check(&service_of(&spec)).expect_err("no such field");
         assert!(why.starts_with("expanding env failed: no field"), "{why}");
     }
 }

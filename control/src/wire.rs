@@ -308,7 +308,8 @@ pub struct Bulletin {
     /// As [`Cluster::ca_crosses_pem`](crate::model::Cluster): shown beside the
     /// addressee's own certificate.
     pub ca_crosses_pem: Vec<String>,
-    /// Services that scale by themselves: nodes say what their tasks use.
+    /// Services that scale by themselves: nodes say what their tasks use. Where
+    /// workers are restricted, the last entry is no id and holds the restrictions.
     pub measured: Arc<Vec<ServiceId>>,
 }
 

@@ -114,7 +114,7 @@ fn a_worker_that_may_not_command_gets_nothing_else_in_any_way() {
     // It does not say what a name means.
     cluster[1].load("web1");
     let told = cluster[0].skep(&["image", "prefetch", "web:1"]);
-    told.refuses("--no-worker-requests has no worker asked");
+    told.refuses("workers are not asked while their access is restricted");
 
     // Layers are asked for without their image, as for a bundle.
     let bundle = bundle_on_a_base(&cluster[0]);

@@ -31,5 +31,9 @@ fn a_leader_of_many_places_tells_and_hears_them_all() {
     assert_eq!(crowd.acknowledged, before + 1);
     crowd.lose(7);
     crowd.rest(60_000);
+    // Its tasks are given up once their replacements run.
+    assert!(crowd.placed() > SERVICES * REPLICAS as usize);
+    crowd.report_all();
+    crowd.rest(20_000);
     assert_eq!(crowd.placed(), SERVICES * REPLICAS as usize);
 }

@@ -12,6 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Services of files that others extend, whole, by the file's absolute path.
 pub(super) type Bases = BTreeMap<String, BTreeMap<String, Service>>;
 
+/// Services in one chain of `extends`.
+const CHAIN_MAX: usize = 1_000;
+/// What `extends` may copy within one file, in bytes as [`size_of_service`] counts.
+const COPIED_BYTES_MAX: usize = 64 << 20;
+
 /// What the services of a file say of that, by name.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
@@ -85,37 +90,50 @@ impl Selection {
         bases: &Bases,
         folder: &str,
     ) -> Result<(), Problem> {
-        let mut whole = BTreeMap::new();
+        let mut known = Known {
+            own: &stack.services,
+            bases,
+            folder,
+            whole: BTreeMap::new(),
+            copied_bytes: 0,
+        };
         for name in self.bases.keys() {
-            let known = Known {
-                own: &stack.services,
-                bases,
-                folder,
-            };
-            let service = self.extended(&known, name, &mut BTreeSet::new())?;
-            whole.insert(name.clone(), service);
+            for link in self.chain(&known, name)?.into_iter().rev() {
+                self.extend(&mut known, link)?;
+            }
         }
+        let whole = known.whole.into_iter();
+        let whole: Vec<_> = whole.map(|(name, (service, _))| (name, service)).collect();
         stack.services.extend(whole);
         let left_out = &self.left_out;
         stack.services.retain(|name, _| !left_out.contains(name));
         Ok(())
     }
 
-    /// A service with what it takes over; `seen` are those that extend it.
-    fn extended<'a>(
-        &'a self,
-        known: &Known<'_>,
-        name: &'a str,
-        seen: &mut BTreeSet<&'a str>,
-    ) -> Result<Service, Problem> {
-        let own = known.own.get(name).cloned().unwrap_or_default();
+    /// Returns `name` and the services that it extends, as far as they are not
+    /// merged yet.
+    fn chain<'a>(&'a self, known: &Known<'_>, name: &'a str) -> Result<Vec<&'a str>, Problem> {
+        let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut next = Some(name);
+        while let Some(name) = next.filter(|name| !known.whole.contains_key(*name))
+            && let Some((place, base)) = self.bases.get(name)
+        {
+            if !seen.insert(name) {
+                let problem = Problem::new(*place, "leads back to the service itself".to_owned());
+                return Err(problem.within("extends").within(name));
+            }
+            chain.push(name);
+            next = base.file.is_none().then_some(&base.service);
+        }
+        Ok(chain)
+    }
+
+    /// Merges a service with its base, which is merged already.
+    fn extend(&self, known: &mut Known<'_>, name: &str) -> Result<(), Problem> {
         let Some((place, base)) = self.bases.get(name) else {
-            return Ok(own);
+            return Ok(());
         };
         let wrong = |what: String| Err(Problem::new(*place, what).within("extends").within(name));
-        if !seen.insert(name) {
-            return wrong("leads back to the service itself".to_owned());
-        }
         let (there, services) = match &base.file {
             None => ("the same file", known.own),
             Some((_, file)) => match known.bases.get(&settle::absolute(known.folder, file)) {
@@ -130,10 +148,24 @@ impl Selection {
             };
             return wrong(format!("undefined service {:?}: {hint}", base.service));
         };
-        let mut service = match &base.file {
-            None => self.extended(known, &base.service, seen)?,
-            Some(_) => found.clone(),
-        };
+        let merged = known
+            .whole
+            .get(&base.service)
+            .filter(|_| base.file.is_none());
+        let (found, depth) = merged.map_or((found, 1), |(service, depth)| (service, depth + 1));
+        if depth > CHAIN_MAX {
+            return wrong(format!(
+                "the limit \"chain of extends\" is {CHAIN_MAX} services"
+            ));
+        }
+        known.copied_bytes += size_of_service(found);
+        if known.copied_bytes > COPIED_BYTES_MAX {
+            let most = COPIED_BYTES_MAX >> 20;
+            return wrong(format!(
+                "the limit \"copied by extends\" is {most} MiB: split the stack"
+            ));
+        }
+        let mut service = found.clone();
         for path in &self.replaced {
             if let [section, of, field @ ..] = path.as_slice()
                 && section == "services"
@@ -143,9 +175,15 @@ impl Selection {
                 service.forget(field);
             }
         }
-        service.lay_over(own);
-        Ok(service)
+        service.lay_over(known.own.get(name).cloned().unwrap_or_default());
+        known.whole.insert(name.to_owned(), (service, depth));
+        Ok(())
     }
+}
+
+/// Estimates a service's memory by the length of its debug text, in bytes.
+fn size_of_service(service: &Service) -> usize {
+    format!("{service:?}").len()
 }
 
 /// The services of no active profile, by all that the files of a stack say of them.
@@ -181,6 +219,9 @@ struct Known<'a> {
     own: &'a BTreeMap<String, Service>,
     bases: &'a Bases,
     folder: &'a str,
+    /// The services merged so far, each with the length of its chain.
+    whole: BTreeMap<String, (Service, usize)>,
+    copied_bytes: usize,
 }
 
 impl Base {

@@ -65,6 +65,7 @@ impl Consensus {
             self.reconsider();
         }
         if greeted.is_new_life {
+            self.timeouts.restarted(from);
             self.forget_progress(from);
         }
     }

@@ -57,8 +57,10 @@ mod record;
 mod start;
 mod store;
 mod tick;
+mod timeouts;
 
 pub use record::{Changed, Committed, Confirmed, Members, Progress, Ready, Record};
+pub(crate) use timeouts::TICK_MS;
 
 use crate::model::NodeId;
 use greeting::{Ask, Envelope, Greet, Greeter, Standing};
@@ -68,6 +70,7 @@ use raft::prelude::*;
 use raft::{RawNode, StateRole};
 use std::collections::{BTreeMap, VecDeque};
 use store::Store;
+use timeouts::Timeouts;
 
 /// Entries between snapshots unless the cluster says otherwise: Docker's.
 pub const SNAPSHOT_INTERVAL: u64 = 10_000;
@@ -118,6 +121,7 @@ pub struct Consensus {
     floor: Option<(u64, u64)>,
     bound_ticks: usize,
     stale: Option<String>,
+    timeouts: Timeouts,
 
     /// Numbers of readies go on from here.
     offset: u64,
@@ -197,6 +201,7 @@ impl Consensus {
                     self.ask(from);
                     return Ok(());
                 }
+                self.timeouts.heard(from);
                 // What comes at a bad moment is said again.
                 if self.greeter.is_in_doubt() {
                     self.ask(from);
@@ -241,6 +246,7 @@ impl Consensus {
             Verdict::Take => {}
         }
         let is_pulse = message.msg_type == MessageType::MsgHeartbeatResponse as i32;
+        self.break_tie(&message);
         // What it returns is only that it has no use for the message.
         self.raw.step(message).ok();
         if is_pulse {
@@ -307,6 +313,9 @@ impl Consensus {
         ready.records.extend(entries.iter().map(store::record));
         self.raw.mut_store().append(entries);
         ready.reads = self.confirmed(from.take_read_states());
+        ready
+            .reads
+            .retain(|confirmed| !self.timeouts.take_read(confirmed.read));
         let mut now = from.take_messages();
         let mut later = from.take_persisted_messages();
         if self.writing_ticks < DISK_TICKS {
@@ -471,6 +480,11 @@ impl Consensus {
     /// Everything up to here was given out.
     pub fn applied(&self) -> u64 {
         self.applied
+    }
+    /// Returns the term of the last entry that was given out as committed.
+    pub(crate) fn applied_term(&self) -> u64 {
+        let log = &self.raw.raft.raft_log;
+        log.term(self.applied).unwrap_or_default()
     }
     /// The entry was in the log at the start.
     pub fn was_found(&self, index: u64) -> bool {

@@ -149,6 +149,7 @@ impl Consensus {
             floor: None,
             bound_ticks: 0,
             stale: None,
+            timeouts: Timeouts::default(),
             offset: 0,
             given: 0,
             wanted: 0,

@@ -23,6 +23,7 @@ impl Consensus {
             self.reconsider();
             return;
         }
+        self.tick_links();
         self.tick_bound();
         self.tick_snapshots();
         let raft = &mut self.raw.raft;
@@ -32,11 +33,24 @@ impl Consensus {
         }
         let is_due = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
         let is_bound = self.floor.is_some() || self.wanted > self.stored;
-        if raft.state != StateRole::Leader && is_due && is_bound {
-            // It may not win before it has everything, durably.
+        if raft.state == StateRole::Leader {
+            self.extend_leadership();
+        } else if is_due && (self.extend_election() || is_bound) {
+            // A bound member may not win before it has everything, durably.
             return;
         }
         self.raw.tick();
+    }
+
+    /// Ends a split vote early: of two candidates in one term, the one with the
+    /// lower id campaigns again at its next tick, not after a whole timeout.
+    pub(super) fn break_tie(&mut self, message: &Message) {
+        let raft = &mut self.raw.raft;
+        let is_rival =
+            message.msg_type == MessageType::MsgRequestVote as i32 && message.term == raft.term;
+        if raft.state == StateRole::Candidate && is_rival && raft.id < message.from {
+            raft.election_elapsed = raft.randomized_election_timeout() - 1;
+        }
     }
 
     /// How many of the next ticks only count. They may be given all at once,
@@ -45,6 +59,7 @@ impl Consensus {
         let is_counting = self.greeter.is_in_doubt()
             || self.floor.is_some()
             || self.restoring.is_some()
+            || self.timeouts.is_unconfirmed
             || !self.snapshots.is_empty();
         if is_counting {
             return 0;

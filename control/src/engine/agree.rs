@@ -7,14 +7,12 @@
 use super::manager::Reply;
 use super::*;
 use crate::assign::{Concerned, managers};
-use crate::consensus::{Committed, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready, SNAPSHOT_INTERVAL};
+use crate::consensus::{Committed, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready};
+use crate::consensus::{SNAPSHOT_INTERVAL, TICK_MS};
 use crate::disk::encode;
 use crate::events::event;
 use crate::state::Change;
 use crate::wire::ManagerEntry;
-
-/// A tick of elections and heartbeats, in milliseconds.
-pub(super) const TICK_MS: u64 = 100;
 
 /// When something is planned again that could not be proposed, in milliseconds.
 const AGAIN_MS: u64 = 1_000;
@@ -34,13 +32,16 @@ impl Engine {
                 lead.touch(&touched);
             }
         }
+        self.log_states(at.now, &touched);
         self.look(at, effects);
         while self.advance(at, effects) {
             has_news = true;
         }
-        let Some(manager) = &self.manager else {
+        let wait_ms = self.leader_wait_ms(at.now);
+        let Some(manager) = &mut self.manager else {
             return has_news;
         };
+        manager.resolve(at.now, wait_ms, effects);
         let is_stillborn = manager.lead.is_some()
             && self.state.cluster().is_none()
             && manager.first.is_none()
@@ -85,7 +86,7 @@ impl Engine {
                 return true;
             }
             (fit, Some(leads)) if fit != Some(leads) => {
-                self.end_lead(effects);
+                self.end_lead(at.now, effects);
                 return true;
             }
             (None, None) => return self.turn_away(at.now, effects),
@@ -97,6 +98,9 @@ impl Engine {
         if let Some((ticket, changes, answer)) = manager.first.take() {
             self.propose(at, changes, Some((ticket, answer)), effects);
             return true;
+        }
+        if std::mem::take(&mut manager.is_requests_turn) && !manager.requests.is_empty() {
+            return self.judge(at, effects);
         }
         let is_stale = manager.is_plan_stale && self.state.cluster().is_some();
         if is_stale && self.may_plan(at.now) {
@@ -126,6 +130,7 @@ impl Engine {
         self.consensus_disk.push(ready.records);
         let mut concerned = Concerned::default();
         if let Some(tables) = ready.restored {
+            manager.abandon_unresolved(effects);
             self.restore(&tables);
             concerned = Concerned::everybody();
         }
@@ -279,6 +284,11 @@ impl Engine {
         {
             effects.answers.push((ticket, Ok(answer)));
         }
+        let resolved = manager
+            .unresolved
+            .extract_if(.., |of| own == Some(of.number));
+        let resolved = resolved.map(|of| (of.ticket, Ok(of.answer)));
+        effects.answers.extend(resolved);
         let raft = self.state.cluster().map(|cluster| &cluster.spec.raft);
         let interval = raft.map_or(SNAPSHOT_INTERVAL, |raft| raft.snapshot_interval);
         let is_due = manager.quorum.entries_since_snapshot() >= interval.max(1);

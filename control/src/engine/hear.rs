@@ -33,6 +33,7 @@ impl Engine {
         };
         let seed = self.random.key();
         self.gossip = Some(Gossip::new(now, me, 0, seed, keys()));
+        self.restrict_gossip();
         self.reach.gossips();
         self.is_record_stale = true;
         self.greet(now);
@@ -133,6 +134,9 @@ impl Engine {
                     gossip.datagram(at.now, &from.node, &bytes);
                     gossip.comes_from(&from.node, from.addr.ip());
                 }
+                if self.outages.received(at.now) {
+                    self.update_deadlines(at.now);
+                }
             }
         }
     }
@@ -144,16 +148,17 @@ impl Engine {
             self.begin_gossip(at.now);
         }
         if self.gossip.is_some() && std::mem::take(&mut self.is_record_stale) {
-            let own = self.own_body();
+            let (own, managers) = (self.own_body(), self.vouched_managers());
             if let Some(gossip) = &mut self.gossip {
+                gossip.vouch_for(at.now, managers);
                 gossip.set_own(at.now, own);
             }
         }
         let Some(gossip) = &mut self.gossip else {
             return false;
         };
-        let out = gossip.take();
-        if out == Out::default() {
+        let (out, has_heard) = (gossip.take(), gossip.take_heard_news());
+        if out == Out::default() && !has_heard {
             return false;
         }
         let datagrams = out.datagrams.into_iter();
@@ -167,23 +172,26 @@ impl Engine {
                 message: Message::Gossip(bytes),
             }));
         let mut has_news = false;
-        for contact in out.up {
-            self.stale_routes.nodes.insert(contact.node.clone());
-            has_news |= self.reach.hear(contact.node, contact.addr);
-        }
         for node in &out.changed {
             let is_back_soon = gossip.is_back_soon(node);
             has_news |= self.reach.expect(at.now, node, is_back_soon);
         }
+        for contact in out.up {
+            self.stale_routes.nodes.insert(contact.node.clone());
+            self.end_outage(at.now, &contact.node);
+            has_news |= self.reach.hear(contact.node, contact.addr);
+        }
+        let has_outages = !out.down.is_empty();
         for (node, is_on_purpose) in out.down {
             has_news |= self.reach.leave(&node);
-            if is_on_purpose {
-                has_news |= self.reach.expect(at.now, &node, false);
-            } else {
-                let patience_ms = self.patience_ms(&node);
-                self.reach.miss(at.now, &node, patience_ms);
+            match is_on_purpose {
+                true => has_news |= self.reach.expect(at.now, &node, false),
+                false => self.begin_outage(at.now, &node),
             }
             self.stale_routes.nodes.insert(node);
+        }
+        if has_outages || has_heard {
+            self.update_deadlines(at.now);
         }
         for (node, [one, other]) in out.cloned {
             log::warn!("two boards have the key of node {node}: {one} and {other}");
@@ -196,15 +204,8 @@ impl Engine {
         if let Some(twin) = out.twin {
             has_news |= self.meet_twin(at, twin);
         }
-        has_news
-    }
-
-    /// How long a node that fell silent is waited for: only one of the tables,
-    /// for any member may invent others.
-    pub(super) fn patience_ms(&self, node: &NodeId) -> u64 {
-        let cluster = self.state.cluster();
-        let cluster = cluster.filter(|_| self.state.node(node).is_some());
-        cluster.map_or(0, Cluster::patience_ms)
+        // An outage has left messages for the managers.
+        has_news || has_outages
     }
 
     /// A manager refuses this board as a copy of another one. It may be wrong
@@ -331,7 +332,7 @@ impl Engine {
         let alive = alive.filter(|endpoint| !endpoint.state.is_terminal());
         let heard = self.reach.heard(node).or_else(|| self.reach.addr(node));
         let heard = heard.unwrap_or(NOWHERE);
-        Said {
+        let mut said = Said {
             running: running.collect(),
             addresses: alive.filter_map(|of| on(&of.addresses)).collect(),
             place: Some(NodePlace {
@@ -343,7 +344,13 @@ impl Engine {
                 addresses: body.addresses.clone(),
             }),
             names: body.names.clone(),
+        };
+        if let Some(restrictions) = &self.restrictions
+            && !self.told_managers().any(|manager| manager == node)
+        {
+            restrictions.filter(node, &mut said);
         }
+        said
     }
 
     fn said_here(&self, node: &NodeId) -> Said {

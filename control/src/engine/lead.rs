@@ -6,8 +6,10 @@
 use super::*;
 use crate::assign::{Concerned, assignments, bulletin};
 use crate::gossip::Record;
+use crate::outages::Return;
 use crate::plan::{Planner, Reach as Planned, Reaches};
 use crate::report::is_overtaken;
+use crate::skew::Skew;
 use crate::tell::{Lack, Told};
 use crate::wire::{Assign, Bulletin, Report, Reported};
 
@@ -25,6 +27,11 @@ pub(super) struct Lead {
     pub(super) described: BTreeMap<NodeId, NodeDescription>,
     /// What their certificates say. Only who has reported is in here.
     pub(super) certified: BTreeMap<NodeId, NodeRole>,
+    /// Each node's state as it was last logged.
+    pub(super) logged: BTreeMap<NodeId, NodeState>,
+    /// How nodes came back, until that is logged.
+    pub(super) returns: BTreeMap<NodeId, Return>,
+    skews: BTreeMap<NodeId, Skew>,
     /// How often each was heard lately.
     heard: BTreeMap<NodeId, Tally>,
     /// Of whom `reaches` may not say what is so.
@@ -39,7 +46,18 @@ pub(super) struct Lead {
     /// its addresses.
     common: Bulletin,
     each: BTreeMap<NodeId, (NodeRole, Vec<Address>)>,
+    /// The directory in `common` lacks changes of services or networks.
+    is_directory_stale: bool,
+    /// Such changes alone do not rebuild it before then.
+    directory_rests_until: Millis,
 }
+
+/// Rebuilding the directory and the routes costs time for each service, so a burst
+/// of changes is batched: the pause after a rebuild is 1 ms for so many services and
+/// networks.
+const ENTRIES_PER_REST_MS: usize = 4;
+/// The longest such pause, in ms.
+const DIRECTORY_REST_MS_MAX: u64 = 1_000;
 
 /// How long a new leader waits to hear of every node before it plans, in
 /// milliseconds: a round trip and a handshake over a slow net.
@@ -95,6 +113,26 @@ impl Tally {
 }
 
 impl Lead {
+    fn rebuild_bulletin(&mut self, now: Millis, state: &State) {
+        let mut common = bulletin(state);
+        let rest_ms =
+            ((common.directory.len() + common.networks.len()) / ENTRIES_PER_REST_MS) as u64;
+        self.directory_rests_until = now.plus(rest_ms.min(DIRECTORY_REST_MS_MAX));
+        self.is_directory_stale = false;
+        common.version = self.common.version;
+        if common != self.common {
+            common.version = state.version();
+            self.told.want_all(common.version, false);
+            self.common = common;
+        }
+    }
+
+    /// Returns when the postponed changes of services go into the directory.
+    pub(super) fn directory_due(&self) -> Option<Millis> {
+        self.is_directory_stale
+            .then_some(self.directory_rests_until)
+    }
+
     /// Those may be elsewhere, or not there.
     pub(super) fn touch(&mut self, nodes: &Touched) {
         self.unreached.add(nodes);
@@ -153,6 +191,9 @@ impl Lead {
         self.described.remove(node);
         self.certified.remove(node);
         self.heard.remove(node);
+        self.skews.remove(node);
+        self.logged.remove(node);
+        self.returns.remove(node);
     }
 
     /// A node says that of itself.
@@ -167,7 +208,9 @@ impl Lead {
 impl Engine {
     /// Every node was heard of, or had the time to be.
     pub(super) fn may_plan(&self, now: Millis) -> bool {
-        let Some(lead) = self.lead() else {
+        // A burst of changes is planned in batches too, when the directory is rebuilt.
+        let lead = self.lead().filter(|lead| !lead.is_directory_stale);
+        let Some(lead) = lead.filter(|_| self.has_lease()) else {
             return false;
         };
         let is_known = |node: &Node| match self.reach.state(&node.id) {
@@ -186,6 +229,14 @@ impl Engine {
 
     pub(super) fn leads(&self) -> bool {
         self.manager.as_ref().is_some_and(|of| of.lead.is_some())
+    }
+    /// Returns whether this node leads and a quorum has answered it recently.
+    pub(super) fn has_lease(&self) -> bool {
+        self.leads()
+            && self
+                .manager
+                .as_ref()
+                .is_some_and(|of| of.quorum.has_lease())
     }
     pub(super) fn lead(&self) -> Option<&Lead> {
         self.manager.as_ref()?.lead.as_ref()
@@ -226,10 +277,11 @@ impl Engine {
     }
 
     /// Another node leads, or none.
-    pub(super) fn end_lead(&mut self, effects: &mut Effects) {
+    pub(super) fn end_lead(&mut self, now: Millis, effects: &mut Effects) {
         if let Some(manager) = &mut self.manager {
             if let Some(lead) = manager.lead.take() {
                 log::info!("this node leads no more, after term {}", lead.term);
+                manager.keep_proposal(lead.term, now);
             }
             self.reach.forget_silent();
             manager.forget_plans();
@@ -257,8 +309,13 @@ impl Engine {
         if concerned.all {
             lead.told.want_all(version, true);
         }
-        if concerned.bulletin || !concerned.rows.is_empty() {
-            self.announce(at.now, &own, concerned);
+        lead.is_directory_stale |= concerned.directory;
+        // A node must know a service and its networks before it gets a task.
+        let is_urgent = concerned.all || !concerned.nodes.is_empty();
+        let is_due = is_urgent || lead.directory_rests_until <= at.now;
+        let rebuilds = concerned.bulletin || (lead.is_directory_stale && is_due);
+        if rebuilds || !concerned.rows.is_empty() {
+            self.announce(at.now, &own, &concerned.rows, rebuilds);
         }
         if concerned.all || concerned.nodes.contains(&own) {
             self.worker.assign(at, assignments(&self.state, &own));
@@ -268,7 +325,7 @@ impl Engine {
 
     /// What every node must know, or some node of itself, may be something else
     /// now.
-    fn announce(&mut self, now: Millis, own: &NodeId, concerned: &Concerned) {
+    fn announce(&mut self, now: Millis, own: &NodeId, touched: &Touched, rebuilds: bool) {
         let state = &self.state;
         let Some(manager) = &mut self.manager else {
             return;
@@ -277,12 +334,12 @@ impl Engine {
         let Some(lead) = &mut manager.lead else {
             return;
         };
-        lead.touch(&concerned.rows);
+        lead.touch(touched);
         let version = state.version();
-        let told = concerned.rows.among(lead.each.keys());
+        let told = touched.among(lead.each.keys());
         let gone = told.filter(|id| state.node(id).is_none());
         let gone: Vec<NodeId> = gone.cloned().collect();
-        let rows = concerned.rows.among(state.nodes().map(|node| &node.id));
+        let rows = touched.among(state.nodes().map(|node| &node.id));
         let mut has_others = false;
         for id in rows.chain(&gone) {
             let told = state.node(id).map(|node| {
@@ -307,20 +364,14 @@ impl Engine {
         }
         lead.leaving
             .retain(|id| state.node(id).is_some_and(|of| of.raft_id.is_some()));
-        if concerned.bulletin {
-            let mut common = bulletin(state);
-            common.version = lead.common.version;
-            if common != lead.common {
-                common.version = version;
-                lead.told.want_all(version, false);
-                lead.common = common;
-            }
+        if rebuilds {
+            lead.rebuild_bulletin(now, state);
         }
         if has_others {
             // By which they say that they have it; the rest need not hear it.
             lead.common.version = version;
         }
-        if concerned.bulletin || concerned.rows.nodes.contains(own) {
+        if rebuilds || touched.nodes.contains(own) {
             let (role, addresses) = lead.each.get(own).cloned().unwrap_or_default();
             let for_own = Bulletin {
                 term: lead.term,
@@ -335,7 +386,7 @@ impl Engine {
             let is_kept = !is_alone || named_several || names_several(&for_own);
             self.told_bulletin(now, for_own, is_kept);
         }
-        self.greet_rows(now, &concerned.rows);
+        self.greet_rows(now, touched);
     }
 
     /// Tells nodes what they lack.
@@ -372,8 +423,8 @@ impl Engine {
     }
 
     /// A node says what it is and what is seen there.
-    pub(super) fn take_report(&mut self, now: Millis, from: &Peer, report: Report) {
-        let id = &from.node;
+    pub(super) fn take_report(&mut self, at: Moment, from: &Peer, report: Report) {
+        let (now, id) = (at.now, &from.node);
         let Some(manager) = &mut self.manager else {
             return;
         };
@@ -408,7 +459,11 @@ impl Engine {
                 said.insert(assignment.clone());
                 lead.planner.saw(&self.state, &assignment);
                 if let Some(seen) = seen {
-                    let seen = rebased(bounded(seen), report.now, now);
+                    let mut seen = rebased(bounded(seen), report.now, now);
+                    let skew = lead.skews.entry(id.clone()).or_default();
+                    // After a restart of its agent, a node's monotonic times are too late.
+                    let clocks = (!report.is_whole).then_some((now, at.wall));
+                    skew.correct(&mut seen, self.seen.get(&assignment), clocks);
                     self.seen.insert(assignment, seen);
                 } else {
                     self.seen.remove(&assignment);
@@ -426,13 +481,20 @@ impl Engine {
             }
             manager.replan();
         }
+        self.acknowledge(from, report.number, wants_whole);
+    }
+
+    /// Answers a report, which renews the leases of the node's fenced tasks.
+    fn acknowledge(&mut self, from: &Peer, number: u64, wants_whole: bool) {
+        let id = &from.node;
         // Else its fenced tasks would go on after others took their place.
-        if self.reach.is_down(id) {
+        let leased = self.manager.as_ref().filter(|of| of.quorum.has_lease());
+        let Some(manager) = leased.filter(|_| !self.reach.is_down(id)) else {
             return;
-        }
+        };
         let reported = Reported {
             term: manager.lead.as_ref().map_or(0, |lead| lead.term),
-            number: report.number,
+            number,
             wants_whole,
         };
         let to = Contact {

@@ -2,10 +2,11 @@
 //! time, and what is agreed upon is applied.
 
 use super::lead::Lead;
+use super::unresolved::Unresolved;
 use super::*;
 use crate::events::Sightings;
 use crate::plan::World;
-use crate::refusal::{LOCKED, NO_LEADER};
+use crate::refusal::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use crate::request::{self, Context, Managers};
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
@@ -17,6 +18,10 @@ const REQUESTS_MAX: usize = 1024;
 /// How long a request waits for a leader, in milliseconds: an election takes
 /// a second and a half.
 const HOLD_MS: u64 = 3_000;
+
+/// Changes from which a plan is likely to be followed by another. Requests go in
+/// between, so that a service that keeps the planner busy can be removed.
+const LARGE_PLAN: usize = 1_000;
 
 /// Ticks slept through at once: as many as an election waits for.
 const TICKS_ASLEEP_MAX: usize = *crate::consensus::ELECTION_TICKS.end();
@@ -43,11 +48,14 @@ pub(super) struct Manager {
     pub(super) requests: VecDeque<Asked>,
     /// The only proposal under way.
     pub(super) proposal: Option<(u64, Reply)>,
+    pub(super) unresolved: Vec<Unresolved>,
     /// Answers that wait for the quorum to confirm the lead, by the number of
     /// the question; and with the index that must be applied then.
     pub(super) reads: BTreeMap<u64, (Ticket, Answer)>,
     pub(super) confirmed: Vec<(u64, Ticket, Answer)>,
     pub(super) is_plan_stale: bool,
+    /// The last proposal was a large plan, so a waiting request goes next.
+    pub(super) is_requests_turn: bool,
     plan_due: Option<Millis>,
     pending: BTreeMap<ServiceId, Unplaced>,
     /// The next tick; `None` while it is alone.
@@ -68,9 +76,11 @@ impl Manager {
             first,
             requests: VecDeque::new(),
             proposal: None,
+            unresolved: Vec::new(),
             reads: BTreeMap::new(),
             confirmed: Vec::new(),
             is_plan_stale: true,
+            is_requests_turn: false,
             plan_due: None,
             pending: BTreeMap::new(),
             tick_due: None,
@@ -94,9 +104,11 @@ impl Manager {
     pub(super) fn due(&self, is_stopping: bool) -> Option<Millis> {
         let held = self.requests.front().filter(|_| self.lead.is_none());
         let held = held.map(|asked| asked.since.plus(HOLD_MS));
-        let asleep = || self.ticks_asleep(is_stopping) * agree::TICK_MS;
+        let asleep = || self.ticks_asleep(is_stopping) * crate::consensus::TICK_MS;
         let tick = self.tick_due.map(|due| due.plus(asleep()));
-        [self.plan_due, tick, held].into_iter().flatten().min()
+        let unresolved = self.unresolved.iter().map(|of| of.until).min();
+        let all = [self.plan_due, tick, held, unresolved];
+        all.into_iter().flatten().min()
     }
     /// Ticks that it need not wake up for. An agent that ends counts each.
     pub(super) fn ticks_asleep(&self, is_stopping: bool) -> u64 {
@@ -158,6 +170,7 @@ impl Manager {
     /// Every ticket that will get no answer any more.
     pub(super) fn tickets(&mut self) -> Vec<Ticket> {
         let given_up = self.give_up().into_iter().map(|(ticket, _)| ticket);
+        let given_up = given_up.chain(self.unresolved.drain(..).map(|of| of.ticket));
         let first = self.first.take().map(|(ticket, ..)| ticket);
         let waiting = self.requests.drain(..).map(|asked| asked.ticket);
         given_up.chain(first).chain(waiting).collect()
@@ -165,7 +178,7 @@ impl Manager {
 }
 
 /// What a change is answered with whose fate is not known.
-const UNCLEAR: &str = "the swarm lost its leader before the change was agreed upon: it may or may not have been made. Look whether it was (inspect the object, or list them) before you ask for it again";
+pub(super) const UNCLEAR: &str = "the swarm lost its leader before the change was agreed upon: it may or may not have been made. Look whether it was (inspect the object, or list them) before you ask for it again";
 
 /// Everything in the log can be read: known before anything is acknowledged.
 pub(super) fn check(quorum: &Quorum, reads: u16) -> Result<(), String> {
@@ -209,7 +222,10 @@ impl Engine {
             && init.force_new_cluster
             && !manager.is_alone()
         {
-            return self.force_new_cluster(ticket, effects);
+            return match request::forced_spec(&self.state, init, &mut self.random) {
+                Ok(changes) => self.force_new_cluster(ticket, changes, effects),
+                Err(refusal) => effects.answers.push(refuse(refusal)),
+            };
         }
         manager.requests.push_back(Asked {
             ticket,
@@ -289,7 +305,7 @@ impl Engine {
         }
         match self.view().leader() {
             Some(leader) => Refusal::not_leader(format!(
-                "this node does not lead the swarm: node {} at {} does",
+                "{NOT_THE_LEADER}: node {} at {} does",
                 leader.node, leader.addr
             )),
             None => Refusal::unavailable(NO_LEADER),
@@ -329,6 +345,7 @@ impl Engine {
             manager.pending = pending;
         }
         manager.plan_due = plan.wake_at;
+        manager.is_requests_turn = plan.changes.len() >= LARGE_PLAN;
         if !plan.changes.is_empty() {
             self.propose(at, plan.changes, None, effects);
         }

@@ -123,6 +123,17 @@ impl Engine {
             log::warn!("node {} says what only managers may say", from.node);
             return;
         }
+        let is_order = matches!(
+            message,
+            Message::Assign(_) | Message::Bulletin(_) | Message::Reported(_)
+        );
+        if is_order && !self.obeys(at.now, &from.node) {
+            log::debug!(
+                "node {} acts as the leader and is no manager: ignored",
+                from.node
+            );
+            return;
+        }
         match message {
             Message::Consensus(bytes) => self.take_consensus(&from.node, &bytes),
             Message::Gossip(bytes) => {
@@ -139,7 +150,7 @@ impl Engine {
                 }
             }
             Message::Reported(reported) => self.told_reported(at, &from.node, reported),
-            Message::Report(report) => self.take_report(at.now, &from, *report),
+            Message::Report(report) => self.take_report(at, &from, *report),
             Message::Leaving => self.leaves(at.now, &from.node),
             #[cfg(feature = "next")]
             Message::Next(text) => log::info!("node {} says: {text}", from.node),
@@ -211,6 +222,7 @@ impl Engine {
         if !same {
             for node in bulletin.removed.iter() {
                 self.reach.forget(node);
+                self.outages.forget(node);
             }
             self.stale_routes.all = true;
             self.is_trust_stale = true;
@@ -229,6 +241,9 @@ impl Engine {
         }
         self.bulletin = Some(bulletin);
         if !same {
+            if self.read_restrictions() && is_kept {
+                self.waiting.bulletin_due = Some(now);
+            }
             self.greet(now);
         }
     }

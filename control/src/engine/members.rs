@@ -100,10 +100,12 @@ impl Engine {
         self.node = None;
         self.member = None;
         self.bulletin = None;
+        self.restrictions = None;
         self.trusted = None;
         self.led = Led::default();
         self.reporter.follow(None);
         self.reach.become_node(None);
+        self.outages = Outages::default();
         self.state = State::default();
         self.stale_routes.all = true;
         self.worker.leave(at);
@@ -150,6 +152,7 @@ impl Engine {
         }
         self.worker.leave(at);
         self.bulletin = None;
+        self.restrictions = None;
         self.is_told = false;
         self.led = Led::default();
         self.reporter.follow(None);
@@ -204,11 +207,17 @@ impl Engine {
     }
 
     /// `init --force-new-cluster`: this manager goes on without the others,
-    /// who are workers from now on, should they come back.
-    pub(super) fn force_new_cluster(&mut self, ticket: Ticket, effects: &mut Effects) {
+    /// who are workers from now on, should they come back. `settings` are applied too.
+    pub(super) fn force_new_cluster(
+        &mut self,
+        ticket: Ticket,
+        settings: Vec<Change>,
+        effects: &mut Effects,
+    ) {
         let (Some(mut manager), Some(own)) = (self.manager.take(), self.node.clone()) else {
             return;
         };
+        manager.abandon_unresolved(effects);
         for (ticket, refusal) in manager.give_up() {
             effects.answers.push((ticket, Err(refusal)));
         }
@@ -233,7 +242,7 @@ impl Engine {
             node.spec.role = NodeRole::Worker;
             Change::PutNode(Box::new(node))
         });
-        let first = (ticket, changes.collect(), Answer::Node(own));
+        let first = (ticket, changes.chain(settings).collect(), Answer::Node(own));
         let mut manager = Manager::new(quorum, Some(first));
         manager.requests = waiting;
         self.manager = Some(manager);
@@ -288,6 +297,7 @@ impl Engine {
             Ok((quorum, records)) => {
                 self.consensus_disk.push(records);
                 self.manager = Some(Manager::new(quorum, None));
+                self.is_record_stale = true;
                 true
             }
             Err(e) => {

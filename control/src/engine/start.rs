@@ -27,15 +27,12 @@ impl Engine {
         let locked = tables.is_none().then_some(recovered.consensus);
         let found = read(Log::Node, &recovered.node, &[], config.member.is_some())?;
         let bulletin = last_bulletin(&found, config.member.as_ref());
-        let at = Moment { now, wall };
-        let mut worker = Worker::recover(at, found.records);
-        // This is durable; what became of it since is not yet.
-        let seen = all_seen(&worker);
-        worker.go_on(at, recovered.found);
+        let (worker, seen) = recover_worker(Moment { now, wall }, found.records, recovered.found);
         let node = config.member.as_ref().map(|member| member.node.clone());
         let term = bulletin.as_ref().map_or(0, |told| told.term);
         let mut engine = Self {
             reporter: Reporter::new(random.word()),
+            now,
             random,
             listen_addr: config.listen_addr,
             about: NodeDescription::default(),
@@ -43,6 +40,7 @@ impl Engine {
             names: Vec::new(),
             state: State::default(),
             reach: Reach::of(node.clone()),
+            outages: Outages::default(),
             keys: None,
             gossip: None,
             is_record_stale: true,
@@ -51,6 +49,8 @@ impl Engine {
             node,
             member: config.member,
             is_trust_stale: bulletin.is_some(),
+            restrictions: bulletin.as_deref().and_then(Restrictions::decode),
+            orphaned_since: None,
             bulletin,
             is_told: false,
             led: Led { term, node: None },
@@ -112,10 +112,18 @@ impl Engine {
     }
 }
 
-fn all_seen(worker: &Worker) -> BTreeMap<AssignmentId, Seen> {
+/// Returns the worker, and the durable state of its tasks, which predates `found`.
+fn recover_worker(
+    at: Moment,
+    records: Vec<NodeRecord>,
+    found: Vec<Observation>,
+) -> (Worker, BTreeMap<AssignmentId, Seen>) {
+    let mut worker = Worker::recover(at, records);
     let ids = worker.assigned().map(|of| &of.id);
     let seen = ids.filter_map(|id| Some((id.clone(), worker.seen(id)?.clone())));
-    seen.collect()
+    let seen = seen.collect();
+    worker.go_on(at, found);
+    (worker, seen)
 }
 
 /// What a manager's log holds.

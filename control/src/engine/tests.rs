@@ -1,6 +1,7 @@
 //! Stories of the engine, and one node to tell them with: requests in, effects
 //! out, everything durable at once unless a story says otherwise.
 
+mod access;
 mod behind;
 mod files;
 mod lock;

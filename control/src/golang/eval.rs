@@ -7,7 +7,7 @@ use crate::json::Value;
 
 /// Bytes that one run may make, each step of it counted as [`STEP_BYTES`]: a few
 /// words in a loop could fill the memory, or never end.
-const BYTES_MAX: usize = 32 << 20;
+pub(super) const BYTES_MAX: usize = 32 << 20;
 const STEP_BYTES: usize = 64;
 
 /// Why a list of nodes stopped early.
@@ -26,15 +26,21 @@ struct Evaluation<'d> {
     left: usize,
 }
 
-pub(super) fn execute(body: &[Node], data: &Value, context: &dyn Context) -> Result<String, Fault> {
+pub(super) fn execute(
+    body: &[Node],
+    data: &Value,
+    context: &dyn Context,
+    budget: &mut usize,
+) -> Result<String, Fault> {
     let mut evaluation = Evaluation {
         root: data,
         context,
         variables: Vec::new(),
         out: String::new(),
-        left: BYTES_MAX,
+        left: *budget,
     };
     evaluation.nodes(body, data)?;
+    *budget = evaluation.left;
     Ok(evaluation.out)
 }
 
@@ -159,6 +165,7 @@ impl Evaluation<'_> {
             return self.nodes(otherwise, dot);
         }
         for (key, value) in pairs {
+            self.spend(self.variables.len())?;
             let outer = self.variables.len();
             match over.variables.as_slice() {
                 [v] => self.bind(over, v, value.clone()),
@@ -228,6 +235,10 @@ impl Evaluation<'_> {
 
     /// Calls the function that a term names.
     fn call(&mut self, term: &Term, name: &str, arguments: &[Value]) -> Result<Value, Fault> {
+        // Checked first: the result is only counted once it has been built.
+        if functions::padding_max(name, arguments) > self.left {
+            return Err(self.too_long());
+        }
         let own = self.context.call(name, arguments);
         let called = own.unwrap_or_else(|| functions::call(name, arguments));
         let value = called.map_err(|what| {
@@ -307,8 +318,12 @@ impl Evaluation<'_> {
                 self.left = left;
                 Ok(())
             }
-            None => Err(self.at(None, "it becomes too long")),
+            None => Err(self.too_long()),
         }
+    }
+
+    fn too_long(&self) -> Fault {
+        self.at(None, "it becomes too long (limit \"template work\")")
     }
 
     fn at(&self, term: Option<&Term>, what: &str) -> Fault {

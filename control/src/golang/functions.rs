@@ -250,6 +250,24 @@ fn compare(a: &Value, b: &Value) -> Result<std::cmp::Ordering, String> {
     }
 }
 
+/// Returns the most bytes that a function adds to its arguments, for those that
+/// can multiply their size.
+pub(super) fn padding_max(name: &str, arguments: &[Value]) -> usize {
+    let text = |index: usize| arguments.get(index).map_or(0, |of| of.str().len());
+    let items = |index: usize| match arguments.get(index) {
+        Some(Value::List(items)) => items.len(),
+        _ => 0,
+    };
+    match name {
+        "printf" => arguments.len().saturating_mul(2 * WIDTH_MAX),
+        // Swarm's takes the separator first, and the client's a list.
+        "join" => text(0)
+            .saturating_mul(arguments.len())
+            .saturating_add(text(1).saturating_mul(items(0))),
+        _ => 0,
+    }
+}
+
 /// The width and precision a template may ask for.
 const WIDTH_MAX: usize = 1000;
 

@@ -106,7 +106,18 @@ impl Template {
     /// What the data have not, what a function refuses, or that it becomes too
     /// long.
     pub fn execute(&self, data: &Value, context: &dyn Context) -> Result<String, Fault> {
-        eval::execute(&self.body, data, context)
+        self.execute_within(data, context, &mut { eval::BYTES_MAX })
+    }
+
+    /// As [`Template::execute`], charging the work to a budget in bytes that
+    /// several templates may share.
+    pub(crate) fn execute_within(
+        &self,
+        data: &Value,
+        context: &dyn Context,
+        budget: &mut usize,
+    ) -> Result<String, Fault> {
+        eval::execute(&self.body, data, context, budget)
     }
 }
 
@@ -140,7 +151,7 @@ mod tests {
             "{{range 9000}}{{range 9000}}{{range 9000}}{{end}}{{end}}{{end}}",
         ] {
             let refused = fill(endless).unwrap_err();
-            assert!(refused.ends_with("it becomes too long"), "{refused}");
+            assert!(refused.contains("it becomes too long"), "{refused}");
         }
         assert_eq!(fill("{{range 3}}{{.}}{{end}}").as_deref(), Ok("012"));
     }

@@ -19,6 +19,7 @@ mod doubt;
 mod elsewhere;
 mod identity;
 mod neighbours;
+mod pings;
 mod record;
 mod refused;
 mod say;
@@ -29,6 +30,7 @@ mod twin;
 
 pub use elsewhere::Translated;
 pub use record::{Body, Condition, Endpoint, IMAGES_MAX, Images, Keys, Load, Record, Stamp};
+pub(crate) use swim::PROBE_MS;
 pub use twin::Twin;
 
 use crate::model::{Millis, NodeId};
@@ -37,6 +39,7 @@ use crate::wire::Contact;
 use elsewhere::Elsewhere;
 use foca::{Member, OwnedNotification, State};
 use identity::Identity;
+use pings::Pings;
 use refused::{Refused, Why};
 use say::Say;
 use spread::Spread;
@@ -110,6 +113,7 @@ pub struct Gossip {
     /// hands between two.
     flips: BTreeMap<NodeId, (u32, u32)>,
     elsewhere: Elsewhere,
+    pings: Pings,
     has_left: bool,
     refused: Refused,
     out: Out,
@@ -149,6 +153,7 @@ impl Gossip {
             twins: Twins::default(),
             flips: BTreeMap::new(),
             elsewhere: Elsewhere::default(),
+            pings: Pings::default(),
             has_left: false,
             refused: Refused::default(),
             out: Out::default(),
@@ -201,6 +206,7 @@ impl Gossip {
             self.claim(now, &parcel.src);
             return self.settle(now);
         }
+        self.note_heard(now, from);
         let room = NODES_MAX.saturating_sub(self.swim.len());
         if parcel.members.len() >= room && self.has_strangers(&parcel) {
             return self.refused.note(Why::Crowded, from);
@@ -223,7 +229,15 @@ impl Gossip {
         // two that moved would take each other for dead.
         let meant = parcel.meant.as_ref();
         let is_for_past = meant.is_some_and(|of| of.node == me.node && me.replaces(of));
-        self.swim.datagram(now, bytes, &parcel);
+        if parcel.says_down && !self.pings.trusts(from) {
+            // The library would stop answering probes until the renewal.
+            if !is_for_past {
+                self.renew_soon(now);
+            }
+        } else {
+            let members = self.vet(now, from, parcel.members.clone());
+            self.swim.datagram(now, bytes, &parcel, &members);
+        }
         self.settle(now);
         if is_for_past || self.renew_at.is_some() || self.swim.me().incarnation != was {
             self.greet_later(now, parcel.src.contact());
@@ -252,6 +266,7 @@ impl Gossip {
             self.greet_at = None;
             self.greet(now);
         }
+        self.ping_if_due(now);
         self.compare_if_due(now);
         self.settle(now);
     }
@@ -262,6 +277,7 @@ impl Gossip {
             self.swim.due(),
             self.spread.due(),
             self.sync.due(),
+            self.pings.due(),
             self.greet_at,
             self.renew_at,
         ];
@@ -300,6 +316,7 @@ impl Gossip {
         self.has_left = true;
         self.spread.stop();
         self.sync.stop();
+        self.pings.stop();
         (self.greet_at, self.renew_at) = (None, None);
     }
 
@@ -329,6 +346,7 @@ impl Gossip {
         self.contacts.remove(node);
         self.flips.remove(node);
         self.elsewhere.forget(node);
+        self.pings.forget(node);
         self.drop_record(node);
         self.swim.remove(now, node);
         self.settle(now);
@@ -435,6 +453,7 @@ impl Gossip {
         if self.removed.contains(&id.node) {
             return self.swim.remove(now, &id.node);
         }
+        self.pings.cancel(&id.node);
         let contact = id.contact();
         // Who is announced is known for sure; of others there may be too many.
         if self.contacts.len() < NODES_MAX || self.contacts.contains_key(&id.node) {
@@ -456,6 +475,7 @@ impl Gossip {
         if self.active.remove(&id.node).is_none() {
             return;
         }
+        self.pings.cancel(&id.node);
         if id.is_leaving {
             self.contacts.remove(&id.node);
         }

@@ -149,6 +149,7 @@ pub(super) const LACKS: u8 = 11;
 pub(super) const BACK_SOON: u8 = 12;
 const LINK_MTU: u8 = 13;
 const LISTENERS: u8 = 14;
+const MANAGERS: u8 = 15;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
@@ -295,8 +296,21 @@ pub(super) enum Merged {
 }
 
 impl Record {
-    pub(super) fn sign(keys: &dyn Keys, node: &NodeId, stamp: Stamp, body: &Body) -> Self {
-        let parts = packed(&body.parts());
+    pub(super) fn sign(
+        keys: &dyn Keys,
+        node: &NodeId,
+        stamp: Stamp,
+        body: &Body,
+        managers: &[NodeId],
+    ) -> Self {
+        let mut parts = body.parts();
+        if !managers.is_empty() {
+            parts.insert(
+                Key(MANAGERS, String::new()),
+                postcard::to_allocvec(managers).unwrap_or_default(),
+            );
+        }
+        let parts = packed(&parts);
         Self {
             stamp,
             public: keys.public().into(),
@@ -323,6 +337,11 @@ impl Record {
     /// The same of this alone.
     pub fn description(&self) -> NodeDescription {
         self.part(DESCRIPTION).and_then(read).unwrap_or_default()
+    }
+
+    /// Returns the managers that its owner vouches for.
+    pub(crate) fn managers(&self) -> Vec<NodeId> {
+        self.part(MANAGERS).and_then(read).unwrap_or_default()
     }
 
     /// Whether it names an image by this start of a digest.

@@ -53,6 +53,8 @@ pub(super) enum Say {
     Superseded(Identity),
     /// You are not where you say, as your packets come from somewhere else.
     Translated(Translated),
+    /// To managers: the last datagram of a node that went down arrived so long ago.
+    LastHeard { node: NodeId, ago_ms: u64 },
 }
 
 impl Say {

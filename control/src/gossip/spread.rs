@@ -40,6 +40,8 @@ pub(super) struct Spread {
     epoch: u64,
     /// What this node says of itself.
     said: Body,
+    /// The managers that it vouches for.
+    managers: Vec<NodeId>,
     /// What it is to say next.
     staged: Option<Body>,
     publish_at: Option<Millis>,
@@ -58,6 +60,7 @@ impl Spread {
         Self {
             epoch: u64::from(epoch) << 32 | u64::from(life),
             said: Body::default(),
+            managers: Vec::new(),
             staged: None,
             publish_at: None,
             published_at: None,
@@ -98,6 +101,14 @@ impl Gossip {
             self.spread.publish_at = Some(now);
         }
         self.settle(now);
+    }
+
+    /// Names the swarm's managers in this node's record, for workers that were away.
+    pub(crate) fn vouch_for(&mut self, now: Millis, managers: Vec<NodeId>) {
+        if self.spread.managers != managers && !self.has_left {
+            self.spread.managers = managers;
+            self.publish_soon(now);
+        }
     }
 
     /// Does what is due of both kinds.
@@ -253,7 +264,13 @@ impl Gossip {
         let epoch = self.spread.epoch;
         let is_new_epoch = had.is_none() || last.epoch != epoch;
         let version = if is_new_epoch { 1 } else { last.version + 1 };
-        let record = Record::sign(&*self.keys, &self.me, Stamp { epoch, version }, body);
+        let record = Record::sign(
+            &*self.keys,
+            &self.me,
+            Stamp { epoch, version },
+            body,
+            &self.spread.managers,
+        );
         let keys = match had {
             Some(had) => difference(&had.parts(), &record.parts()),
             None => Vec::new(),

@@ -21,8 +21,9 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Every member probes another so often.
-const PROBE_EVERY: Duration = Duration::from_millis(750);
+/// Every member probes another so often, in ms.
+pub(crate) const PROBE_MS: u64 = 750;
+const PROBE_EVERY: Duration = Duration::from_millis(PROBE_MS);
 /// Who has not answered by then is asked through others.
 const PROBE_RTT: Duration = Duration::from_millis(300);
 /// Through so many; also the fan-out of news.
@@ -46,6 +47,8 @@ pub(super) struct Parcel {
     pub members: Vec<Member<Identity>>,
     /// Whom its sender takes this node for; a greeting does not say.
     pub meant: Option<Identity>,
+    /// Its sender has declared this node down.
+    pub says_down: bool,
     /// It is what a probe waits for.
     is_answer: bool,
     /// Where the members are in the datagram, and their count before them.
@@ -109,15 +112,23 @@ impl Swim {
         Some(Parcel {
             src: header.src,
             members,
+            says_down: header.message == Message::TurnUndead,
             is_answer: matches!(header.message, Message::Ack(_)),
             meant: (header.message != Message::Announce).then_some(header.dst),
             span: start..bytes.len() - rest.len(),
         })
     }
 
-    /// Takes in a datagram and what [`Swim::read`] read of it.
-    pub(super) fn datagram(&mut self, now: Millis, bytes: &[u8], parcel: &Parcel) {
-        let members = self.weigh(now, &self.believable(&parcel.members));
+    /// Handles a datagram that [`Swim::read`] has parsed, with `members` in place
+    /// of its own member updates.
+    pub(super) fn datagram(
+        &mut self,
+        now: Millis,
+        bytes: &[u8],
+        parcel: &Parcel,
+        members: &[Member<Identity>],
+    ) {
+        let members = self.weigh(now, &self.believable(members));
         let told = if members == parcel.members {
             self.foca.handle_data(&bytes[1..], &mut self.runtime)
         } else {
@@ -184,13 +195,21 @@ impl Swim {
         for doubted in self.doubts.due_by(now) {
             let known = self.known(&doubted.id().node);
             if known.is_some_and(|known| *known == doubted) {
-                let down = doubt::as_down(&doubted);
-                let told = self
-                    .foca
-                    .apply_many([down].into_iter(), true, &mut self.runtime);
-                self.drain(now, told);
+                self.declare_down(now, &doubted.id().node);
             }
         }
+    }
+
+    /// Marks a member as down, and tells the others.
+    pub(super) fn declare_down(&mut self, now: Millis, node: &NodeId) {
+        let down = self.known(node).map(doubt::as_down).into_iter();
+        let told = self.foca.apply_many(down, true, &mut self.runtime);
+        self.drain(now, told);
+    }
+
+    /// Returns how long a suspect has to refute the suspicion, in ms.
+    pub(super) fn suspicion_ms(&self) -> u64 {
+        suspicion_ms(self.sized_for)
     }
 
     pub(super) fn wake(&mut self, now: Millis) {

@@ -115,6 +115,7 @@ impl Gossip {
             Say::Down(mut members) => {
                 members.retain(|member| is_down(member) && member.id().node != self.me);
                 members.retain(|member| self.swim.known(&member.id().node).is_some());
+                let members = self.vet(now, from, members);
                 self.swim.learn(now, &members);
             }
             Say::Superseded(known) => {
@@ -124,6 +125,7 @@ impl Gossip {
                 }
             }
             Say::Translated(seen) => self.hear_translated(from, seen),
+            Say::LastHeard { node, ago_ms } => self.note_witness(now, node, ago_ms),
         }
     }
 
@@ -189,6 +191,7 @@ impl Gossip {
                 newer.push(node.clone());
             }
         }
+        let alive = self.vet(now, from, alive);
         self.swim.learn(now, &alive);
         if !down.is_empty() {
             self.answer(from, &Say::Down(down));

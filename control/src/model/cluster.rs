@@ -119,9 +119,8 @@ impl Cluster {
     pub fn is_rotating_ca(&self) -> bool {
         !self.ca_certs_retiring.is_empty()
     }
-    /// How long the tasks of a node that fell silent wait for it, in ms. Nodes
-    /// probe each other and know within seconds: only who asks for longer
-    /// heartbeats than Docker's own wants to wait for them.
+    /// Returns the least time that the tasks of a silent node wait for it, in ms.
+    /// With Docker's default heartbeat period it is 0, and the link's history decides.
     pub fn patience_ms(&self) -> u64 {
         let period = self.spec.dispatcher.heartbeat_period;
         match period > HEARTBEAT_NANOS {

@@ -15,9 +15,9 @@ pub const FENCE_VARIABLE: &str = "SKEP_FENCE";
 /// In milliseconds.
 pub const FENCE_LEASE_MS: u64 = 6_000;
 
-/// How often a node with fenced tasks asks the leader, in milliseconds: two
-/// answers may get lost.
-pub const FENCE_RENEW_MS: u64 = 2_000;
+/// How often a node with fenced tasks asks the leader, in milliseconds: the
+/// rest of the lease outlasts a link stall of 4 s.
+pub const FENCE_RENEW_MS: u64 = 1_000;
 
 /// How long a fenced task may take to stop, in milliseconds, whatever its
 /// grace period.

@@ -9,6 +9,7 @@
 //! [`ContainerSpec`]'s privileges.
 //! Durations are nanoseconds, sizes bytes, as in the API.
 
+mod access;
 mod assigned;
 mod autoscale;
 mod cluster;
@@ -29,6 +30,7 @@ mod task;
 mod time;
 mod volume;
 
+pub use access::*;
 pub use assigned::*;
 pub use autoscale::*;
 pub use cluster::*;

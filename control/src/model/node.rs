@@ -2,6 +2,11 @@
 
 use super::*;
 
+/// The engine label by which an agent reports that its clock was only restored from
+/// disk at boot. Its value then is [`CLOCK_UNSET`]; an operator may give it another.
+pub const CLOCK_LABEL: &str = "skep.clock";
+pub const CLOCK_UNSET: &str = "unset";
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {

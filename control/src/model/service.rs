@@ -307,6 +307,12 @@ pub struct ServiceMode {
 }
 
 impl ServiceMode {
+    /// Returns how many slots the service has: its replicas, or a job's completions.
+    pub(crate) fn slots(&self) -> u64 {
+        let job = self.replicated_job.as_ref();
+        self.replicas()
+            .max(job.map_or(0, ReplicatedJob::completions))
+    }
     /// Wanted replicas of a replicated service, or tasks of a job that may be at
     /// work at once; Docker's 1 unless said.
     pub fn replicas(&self) -> u64 {

@@ -8,6 +8,7 @@
 use super::services::{SlotKey, Slots, first_desired, global};
 use super::*;
 use crate::calendar::is_scheduled;
+use crate::limits::SwarmRoom;
 
 /// What of this run needs no other task.
 #[derive(Default)]
@@ -105,7 +106,11 @@ fn replicated(
     run: &Run,
 ) {
     let at_once = job.at_once().saturating_sub(run.active);
-    let missing = job.completions().saturating_sub(run.slots.len() as u64);
+    let held = SwarmRoom::of(draft.world.state.nodes_managing()).tasks;
+    let missing = job
+        .completions()
+        .min(held)
+        .saturating_sub(run.slots.len() as u64);
     let room = NEW_MAX.saturating_sub(draft.new.len());
     let count = at_once.min(missing);
     if (room as u64) < count {

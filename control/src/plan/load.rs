@@ -7,6 +7,7 @@
 
 use super::require::{Miss, Requirement};
 use super::*;
+use crate::limits::{NodeRoom, SwarmRoom};
 use std::rc::Rc;
 
 /// Failures within so many milliseconds count against a node (swarmkit's five
@@ -28,12 +29,18 @@ enum Stock {
 pub(super) struct Load<'a> {
     pub(super) node: &'a Node,
     reach: Reach,
-    /// It is up, and not held off.
-    is_open: bool,
+    /// It has had repeated outages recently.
+    pub(super) is_unsteady: bool,
+    /// It is unsteady and most nodes are not, so it gets tasks only if no other fits.
+    pub(super) is_last: bool,
     pub(super) nano_cpus_free: i64,
     pub(super) memory_bytes_free: i64,
     generic: BTreeMap<&'a str, Stock>,
     host_ports: BTreeSet<(u32, String)>,
+    room: NodeRoom,
+    /// Tasks that may have a process, and the weight of their specs.
+    held: u64,
+    spec_bytes: u64,
     /// That are meant to run.
     pub(super) tasks: u64,
     by_service: BTreeMap<usize, u64>,
@@ -42,7 +49,7 @@ pub(super) struct Load<'a> {
 }
 
 impl<'a> Load<'a> {
-    fn of(node: &'a Node, reach: Reach, is_open: bool) -> Self {
+    fn of(world: World<'a>, node: &'a Node) -> Self {
         let resources = &node.description.resources;
         let mut generic: BTreeMap<&str, Stock> = BTreeMap::new();
         for resource in &resources.generic_resources {
@@ -61,12 +68,16 @@ impl<'a> Load<'a> {
         }
         Self {
             node,
-            reach,
-            is_open,
+            reach: world.reaches.of(&node.id),
+            is_unsteady: world.reaches.held_until(&node.id, world.now).is_some(),
+            is_last: false,
             nano_cpus_free: resources.nano_cpus,
             memory_bytes_free: resources.memory_bytes,
             generic,
             host_ports: BTreeSet::new(),
+            room: NodeRoom::of(&node.description),
+            held: 0,
+            spec_bytes: 0,
             tasks: 0,
             by_service: BTreeMap::new(),
             failures: BTreeMap::new(),
@@ -74,7 +85,7 @@ impl<'a> Load<'a> {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.is_open && self.node.takes_tasks()
+        self.reach == Reach::Up && self.node.takes_tasks()
     }
     pub(super) fn of_service(&self, service: usize) -> u64 {
         self.by_service.get(&service).copied().unwrap_or(0)
@@ -92,9 +103,7 @@ impl<'a> Load<'a> {
 
     /// The first check that the node fails.
     fn miss(&self, asks: &Requirement, service: usize) -> Option<Miss> {
-        if self.reach == Reach::Up && !self.is_open && self.node.takes_tasks() {
-            Some(Miss::Unsteady)
-        } else if !self.is_ready() {
+        if !self.is_ready() {
             Some(Miss::NotReady)
         } else if !self.has_room_for(asks) {
             Some(Miss::Resources)
@@ -108,6 +117,11 @@ impl<'a> Load<'a> {
             Some(Miss::HostPort)
         } else if asks.replicas_max != 0 && self.of_service(service) >= asks.replicas_max {
             Some(Miss::ReplicasMax)
+        } else if !self
+            .room
+            .holds(self.held + 1, self.spec_bytes + asks.spec_bytes)
+        {
+            Some(Miss::NodeFull)
         } else {
             None
         }
@@ -159,6 +173,8 @@ impl<'a> Load<'a> {
     }
 
     fn hold(&mut self, requirement: &Requirement, claimed: &[GenericResource]) {
+        self.held += 1;
+        self.spec_bytes += requirement.spec_bytes;
         // What a node says that it has may be anything.
         take(&mut self.nano_cpus_free, requirement.nano_cpus);
         take(&mut self.memory_bytes_free, requirement.memory_bytes);
@@ -179,6 +195,8 @@ impl<'a> Load<'a> {
     }
 
     fn release(&mut self, requirement: &Requirement, claimed: &[GenericResource]) {
+        self.held = self.held.saturating_sub(1);
+        self.spec_bytes = self.spec_bytes.saturating_sub(requirement.spec_bytes);
         give_back(&mut self.nano_cpus_free, requirement.nano_cpus);
         give_back(&mut self.memory_bytes_free, requirement.memory_bytes);
         for port in &requirement.host_ports {
@@ -227,21 +245,28 @@ pub(super) struct Loads<'a> {
     places: BTreeMap<&'a NodeId, usize>,
     services: BTreeMap<ServiceId, usize>,
     requirements: BTreeMap<(usize, u64), Rc<Requirement>>,
+    /// What the specs of further tasks may weigh together.
+    placed_bytes_free: u64,
 }
 
 impl<'a> Loads<'a> {
-    /// As it is in the world; `is_open` says which nodes may get something.
-    pub(super) fn measure(world: World<'a>, mut is_open: impl FnMut(&NodeId) -> bool) -> Self {
+    /// Measures the nodes as they are in the world.
+    pub(super) fn measure(world: World<'a>) -> Self {
         let state = world.state;
+        let mut nodes: Vec<Load<'a>> = state.nodes().map(|node| Load::of(world, node)).collect();
+        // Where outages are the norm, avoiding them would overload the few other nodes.
+        let ready = || nodes.iter().filter(|load| load.is_ready());
+        let are_few = 2 * ready().filter(|load| load.is_unsteady).count() <= ready().count();
+        for load in &mut nodes {
+            load.is_last = load.is_unsteady && are_few;
+        }
         let mut loads = Self {
             state,
-            nodes: state
-                .nodes()
-                .map(|node| Load::of(node, world.reaches.of(&node.id), is_open(&node.id)))
-                .collect(),
+            nodes,
             places: state.nodes().map(|node| &node.id).zip(0..).collect(),
             services: BTreeMap::new(),
             requirements: BTreeMap::new(),
+            placed_bytes_free: SwarmRoom::of(state.nodes_managing()).placed_bytes,
         };
         // Side by side, in one order: looking each up among a hundred thousand
         // takes several times as long.
@@ -275,6 +300,9 @@ impl<'a> Loads<'a> {
             let requirement = self.requirement(service, assignment);
             self.nodes[place].hold(&requirement, &assignment.generic_resources);
             if assignment.is_live() {
+                self.placed_bytes_free = self
+                    .placed_bytes_free
+                    .saturating_sub(requirement.spec_bytes);
                 self.nodes[place].count(service);
             }
         }
@@ -310,7 +338,9 @@ impl<'a> Loads<'a> {
 
     /// Why an assignment of that service could not go to a node.
     pub(super) fn miss(&self, place: usize, service: usize, asks: &Requirement) -> Option<Miss> {
-        self.nodes[place].miss(asks, service)
+        let is_full = asks.spec_bytes > self.placed_bytes_free;
+        let missed = self.nodes[place].miss(asks, service);
+        missed.or(is_full.then_some(Miss::ManagersFull))
     }
 
     /// The place of a node to which one could go once `leaving` are gone.
@@ -333,6 +363,9 @@ impl<'a> Loads<'a> {
     pub(super) fn bind(&mut self, place: usize, assignment: &mut Assignment) {
         let service = self.service(&assignment.service);
         let requirement = self.requirement(service, assignment);
+        self.placed_bytes_free = self
+            .placed_bytes_free
+            .saturating_sub(requirement.spec_bytes);
         let load = &mut self.nodes[place];
         assignment.node = Some(load.node.id.clone());
         assignment.generic_resources = load.choose(&requirement);

@@ -1,8 +1,8 @@
 //! The leader's pipeline: what is wanted against what is seen becomes changes.
 //!
 //! ```text
-//! nodes ─► autopilot ─► addresses ─► timetable ─► services (slots, rollout, moves) ─► scale ─► rebalance
-//!       ─► schedule ─► reap
+//! nodes ─► autopilot ─► addresses ─► timetable ─► services (slots, failover, rollout, moves)
+//!       ─► scale ─► rebalance ─► schedule ─► reap
 //! ```
 //! Each stage is a function of the world and of what the stages before it
 //! drafted.
@@ -13,6 +13,7 @@
 mod addresses;
 mod autopilot;
 mod depend;
+mod failover;
 mod jobs;
 mod load;
 mod moves;
@@ -27,6 +28,7 @@ mod rollout;
 mod scale;
 mod schedule;
 mod services;
+mod shed;
 mod sticky;
 mod timetable;
 
@@ -105,7 +107,7 @@ struct Draft<'a> {
     unfinished: BTreeSet<ServiceId>,
     /// When services are to be looked at again.
     due: BTreeMap<ServiceId, Millis>,
-    /// When a node that is held off may get something, or another role.
+    /// When a node may get another role.
     nodes_due: Option<Millis>,
     /// No node gets another role before.
     roles_rest_until: Millis,
@@ -284,19 +286,6 @@ impl<'a> Draft<'a> {
         reap::plan(self);
     }
 
-    /// Whether a node may get something new, as far as its reach goes.
-    fn is_open(&mut self, node: &NodeId) -> bool {
-        let world = self.world;
-        if world.reaches.of(node) != Reach::Up {
-            return false;
-        }
-        let held = world.reaches.held_until(node, world.now);
-        if let Some(until) = held {
-            self.wake_nodes(until);
-        }
-        held.is_none()
-    }
-
     /// Looks at what nodes matter to again at `when`.
     fn wake_nodes(&mut self, when: Millis) {
         self.nodes_due = self.nodes_due.into_iter().chain([when]).min();
@@ -418,7 +407,7 @@ impl<'a> Draft<'a> {
             return;
         }
         let world = self.world;
-        let mut loads = Loads::measure(world, |node| self.is_open(node));
+        let mut loads = Loads::measure(world);
         self.looks += world.state.assignments().count() as u64;
         for id in &self.ended {
             let of_tables = world.state.assignment(id);

@@ -12,6 +12,9 @@ use super::*;
 /// After a pass the planner rests for as long as it took, before what was
 /// merely seen makes it look again: planning takes half of a core at most.
 const LOOKS_PER_MS: u64 = 100;
+/// A service that is held up counts as so many assignments: each pass over it
+/// builds its requirements and tries every node.
+const LOOKS_PER_HELD_SERVICE: u64 = 20;
 
 /// A service that needs no pass for now.
 #[derive(Debug)]
@@ -38,7 +41,7 @@ pub struct Planner {
     pub(super) rests_until: Millis,
     /// The state of [`Reaches`] that was looked at last.
     reaches_mark: u64,
-    /// A node that is held off may get something then, or another role.
+    /// A node may get another role then.
     nodes_due: Option<Millis>,
     /// No node gets another role before.
     roles_rest_until: Millis,
@@ -47,6 +50,8 @@ pub struct Planner {
     nowhere: BTreeMap<ServiceId, Millis>,
     first_up: BTreeMap<AssignmentId, Millis>,
     rows: nodes::Rows,
+    /// Nodes that may have more tasks than they can hold.
+    unchecked: BTreeSet<NodeId>,
 }
 
 impl Planner {
@@ -92,6 +97,16 @@ impl Planner {
     /// One pass over what may have something to do.
     pub fn plan(&mut self, world: World<'_>, random: &mut Random) -> Plan {
         self.look(world);
+        while let Some(node) = self.unchecked.first() {
+            let changes = shed::plan(world, node);
+            if !changes.is_empty() {
+                return Plan {
+                    changes,
+                    ..Plan::default()
+                };
+            }
+            self.unchecked.pop_first();
+        }
         let scope: BTreeSet<&ServiceId> = world
             .state
             .services()
@@ -119,6 +134,7 @@ impl Planner {
             self.reaches_mark = world.reaches.mark();
             for node in changed {
                 self.stir_node(world.state, &node);
+                self.unchecked.insert(node);
             }
         }
         if self.nodes_due.is_some_and(|due| due <= world.now) {
@@ -140,7 +156,8 @@ impl Planner {
         let world = draft.world;
         let state = world.state;
         // A pass over nothing does not end the rest after one over much.
-        let rests_until = world.now.plus(draft.looks / LOOKS_PER_MS);
+        let looks = draft.looks + LOOKS_PER_HELD_SERVICE * draft.pending.len() as u64;
+        let rests_until = world.now.plus(looks / LOOKS_PER_MS);
         self.rests_until = self.rests_until.max(rests_until);
         self.roles_rest_until = draft.roles_rest_until;
         self.trends = draft.trends;

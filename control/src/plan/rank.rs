@@ -3,7 +3,8 @@
 //! Placement preferences make a tree: on each level the branch with the
 //! fewest tasks of the service comes first, whatever its nodes. Below it, and
 //! without preferences, come nodes where the service does not keep failing,
-//! then those with the fewest of its tasks, then those with the fewest tasks.
+//! then those without recent outages, then those with the fewest of its tasks,
+//! then those with the fewest tasks.
 //! Reservations count, load does not.
 //!
 //! Every level is kept in order, so that a hundred thousand tasks cost no more
@@ -13,8 +14,8 @@ use super::load::{Load, Loads};
 use super::require::Requirement;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Aversion, tasks of the service, tasks, and which node.
-type Rank = (u32, u64, u64, usize);
+/// Aversion, `is_last`, tasks of the service, tasks, `is_unsteady`, and which node.
+type Rank = (u32, bool, u64, u64, bool, usize);
 
 /// Tasks of the service, tasks, and which branch.
 type BranchRank = (u64, u64, usize);
@@ -91,8 +92,10 @@ impl Ranking {
     pub(super) fn offer(&mut self, place: usize, load: &Load<'_>) {
         let rank = (
             load.aversion(self.service, self.revision),
+            load.is_last,
             load.of_service(self.service),
             load.tasks,
+            load.is_unsteady,
             place,
         );
         let home = self.homes[place];

@@ -14,7 +14,7 @@ const FALLS_MS: u64 = 600_000;
 /// The latest falls kept of a node; the longest hold is reached before.
 const FALLS_MAX: usize = 8;
 
-/// How long a node is held off after its second fall, in milliseconds;
+/// How long a node is ranked last after its second fall, in milliseconds;
 /// doubled with each more. One reboot is no flapping.
 const HOLD_MS_MIN: u64 = 10_000;
 
@@ -40,7 +40,9 @@ struct Track {
     reach: Reach,
     /// Since when it is so.
     since: Millis,
-    /// When it went down, oldest first.
+    /// It has been up since its last fall.
+    was_up: bool,
+    /// When it went down or its link stalled, oldest first.
     falls: VecDeque<Millis>,
     /// Assigned to it, and never got there.
     untaken: BTreeSet<AssignmentId>,
@@ -48,6 +50,17 @@ struct Track {
     generation: Option<u64>,
     /// [`Reaches::mark`] at its last change.
     mark: u64,
+}
+
+impl Track {
+    fn fall(&mut self, now: Millis) {
+        if std::mem::take(&mut self.was_up) {
+            self.falls.push_back(now);
+            if self.falls.len() > FALLS_MAX {
+                self.falls.pop_front();
+            }
+        }
+    }
 }
 
 /// What the leader knows of all nodes. The engine keeps one while this node
@@ -76,14 +89,19 @@ impl Reaches {
         self.mark += 1;
         let track = self.tracks.entry(node.clone()).or_default();
         track.mark = self.mark;
-        if reach == Reach::Down && track.reach == Reach::Up {
-            track.falls.push_back(now);
-            if track.falls.len() > FALLS_MAX {
-                track.falls.pop_front();
-            }
+        if reach == Reach::Down {
+            track.fall(now);
         }
+        track.was_up |= reach == Reach::Up;
         track.reach = reach;
         track.since = now;
+    }
+
+    /// Counts a stall of the node's link as a fall, unless it made the node `Down`.
+    pub(crate) fn note_stall(&mut self, now: Millis, node: &NodeId) {
+        if let Some(track) = self.tracks.get_mut(node) {
+            track.fall(now);
+        }
     }
 
     /// Which of its assignments never got to `node`, which others reach and the
@@ -161,8 +179,8 @@ impl Reaches {
         falls.into_iter().flatten().filter(lately).count()
     }
 
-    /// Until when a node that keeps falling gets nothing new; `None`: it is
-    /// steady enough.
+    /// Returns until when a node with repeated outages is ranked last for new
+    /// tasks; `None`: it is steady.
     pub fn held_until(&self, node: &NodeId, now: Millis) -> Option<Millis> {
         let track = self.tracks.get(node)?;
         if track.reach != Reach::Up {
@@ -181,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_keeps_falling_is_held_off_ever_longer() {
+    fn a_node_that_keeps_falling_is_ranked_last_ever_longer() {
         let (mut reaches, node) = (Reaches::default(), NodeId::from("n"));
         assert_eq!(reaches.of(&node), Reach::Unknown);
         let mut now = Millis(1_000);

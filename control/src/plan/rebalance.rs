@@ -104,8 +104,9 @@ fn choose<'a>(draft: &mut Draft<'_>, candidate: &Candidate<'a>) -> Option<(u64, 
     let world = draft.world;
     let service = candidate.service;
     let steady_since = |place: usize, loads: &Loads<'_>| {
-        let since = world.reaches.up_since(&loads.nodes[place].node.id);
-        since.map(|since| since.plus(STEADY_MS))
+        let node = &loads.nodes[place].node.id;
+        let steady = world.reaches.up_since(node)?.plus(STEADY_MS);
+        world.reaches.held_until(node, world.now).max(Some(steady))
     };
     let mut soonest: Option<Millis> = None;
     let loads = draft.loads.as_mut()?;

@@ -17,20 +17,22 @@ pub(super) struct Requirement {
     pub(super) host_ports: Vec<(u32, String)>,
     pub(super) replicas_max: u64,
     pub(super) spread: Vec<Spread>,
+    /// The weight of the revision.
+    pub(super) spec_bytes: u64,
 }
 
 /// Why a node does not fit, in the order of the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Miss {
     NotReady,
-    /// It is up, and held off because it keeps going down.
-    Unsteady,
     Resources,
     Constraints,
     Platform,
     Device,
     HostPort,
     ReplicasMax,
+    NodeFull,
+    ManagersFull,
 }
 
 /// How many nodes are ruled out by what.
@@ -66,6 +68,7 @@ impl Requirement {
                 .collect(),
             replicas_max: placement.map_or(0, |of| of.max_replicas),
             spread: Spread::of(placement),
+            spec_bytes: crate::limits::weight(revision),
         }
     }
 
@@ -95,7 +98,6 @@ impl Miss {
         match self {
             Self::NotReady if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::NotReady => format!("{nodes} nodes not available for new tasks"),
-            Self::Unsteady => format!("too many outages of late {on}"),
             Self::Resources => format!("insufficient resources {on}"),
             Self::Constraints => format!("scheduling constraints not satisfied {on}"),
             Self::Platform => format!("unsupported platform {on}"),
@@ -103,6 +105,8 @@ impl Miss {
             Self::HostPort => format!("host-mode port already in use {on}"),
             // swarmkit leaves out where.
             Self::ReplicasMax => format!("max replicas per node limit exceed {on}"),
+            Self::NodeFull => format!("limit \"tasks on a node\" reached {on}"),
+            Self::ManagersFull => "limit \"specs of placed tasks\" reached".to_owned(),
         }
     }
 }

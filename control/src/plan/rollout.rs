@@ -387,6 +387,9 @@ fn replace(
     slot: &Slot<'_>,
     rules: &Rules,
 ) {
+    for assignment in &slot.lost {
+        draft.end(assignment, TaskState::Shutdown);
+    }
     if let Some(good) = good_again(draft.world, service, slot) {
         for assignment in slot.live.iter().filter(|of| of.id != good.id) {
             draft.end(assignment, TaskState::Shutdown);

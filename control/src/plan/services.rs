@@ -1,6 +1,7 @@
 //! For each service: how many slots, which of them go, which are made anew.
 
 use super::*;
+use crate::limits::SwarmRoom;
 use load::keeps_failing;
 
 /// Replicated services count slots; global ones have one on each node.
@@ -17,6 +18,8 @@ pub(super) struct Slot<'a> {
     pub(super) live: Vec<&'a Assignment>,
     /// Told to stop, and not seen to have.
     pub(super) stopping: Vec<&'a Assignment>,
+    /// Still wanted on a node that is down, until a replacement has run.
+    pub(super) lost: Vec<&'a Assignment>,
 }
 
 impl<'a> Slot<'a> {
@@ -45,7 +48,9 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         if service.spec.mode.is_global() {
             global(draft, service, &slots, &BTreeSet::new());
         } else {
+            failover::cancel(draft, &mut slots);
             replicated(draft, service, &mut slots);
+            failover::finish(draft, service, &slots);
         }
         rollout::plan(draft, service, &slots);
         moves::plan(draft, service, &slots);
@@ -108,6 +113,8 @@ fn observe<'a>(draft: &mut Draft<'a>, service: &Service) -> Slots<'a> {
                 draft.held.insert(service.id.clone());
             }
             slots.entry(key).or_default().live.push(assignment);
+        } else if failover::may_return(world, service, assignment, requirement) {
+            slots.entry(key).or_default().lost.push(assignment);
         } else {
             if world.is_alive(assignment) {
                 slots.entry(key).or_default().stopping.push(assignment);
@@ -171,21 +178,25 @@ fn is_awaited(world: World<'_>, service: &Service, node: &Node, of: &Assignment)
 fn replicated(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>) {
     let wanted = service.spec.mode.replicas();
     let live = slots.values().filter(|slot| !slot.live.is_empty()).count() as u64;
-    if live < wanted {
-        let taken: BTreeSet<u64> = slots
-            .iter()
-            .filter(|(_, slot)| !slot.live.is_empty())
-            .filter_map(|(key, _)| match key {
-                SlotKey::Number(number) => Some(*number),
-                SlotKey::Node(_) => None,
-            })
-            .collect();
-        let free = (1..).filter(|number| !taken.contains(number));
+    // An older version may have accepted more than the managers can hold.
+    let held = wanted.min(SwarmRoom::of(draft.world.state.nodes_managing()).tasks);
+    if live < held {
+        let lost = slots.iter().filter_map(|(key, slot)| match key {
+            SlotKey::Number(number) if slot.live.is_empty() && !slot.lost.is_empty() => {
+                Some(*number)
+            }
+            _ => None,
+        });
+        let is_unused = |number: &u64| {
+            let slot = slots.get(&SlotKey::Number(*number));
+            slot.is_none_or(|slot| slot.live.is_empty() && slot.lost.is_empty())
+        };
+        let free = lost.chain((1..).filter(is_unused));
         let room = NEW_MAX.saturating_sub(draft.new.len());
-        if (room as u64) < wanted - live {
+        if (room as u64) < held - live {
             draft.unfinished.insert(service.id.clone());
         }
-        for number in free.take(room.min((wanted - live) as usize)) {
+        for number in free.take(room.min((held - live) as usize)) {
             let desired = first_desired(slots.get(&SlotKey::Number(number)));
             draft.begin(service, number, desired);
         }
@@ -226,7 +237,8 @@ fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surpl
         .into_iter()
         .map(|(is_idle, key)| {
             let last = slots[key].live.last();
-            let is_away = last.is_some_and(|last| world.is_displaced(last) || world.is_lost(last));
+            let is_away = !slots[key].lost.is_empty()
+                || last.is_some_and(|last| world.is_displaced(last) || world.is_lost(last));
             let node = last.and_then(|last| last.node.as_ref());
             let nth = by_node.entry(node).or_default();
             *nth += 1;
@@ -236,7 +248,7 @@ fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surpl
     ranked.sort();
     for (.., key) in ranked.into_iter().rev().take(surplus) {
         if let Some(slot) = slots.remove(&key) {
-            for assignment in slot.live {
+            for assignment in slot.live.into_iter().chain(slot.lost) {
                 draft.end(assignment, desired);
             }
         }
@@ -261,7 +273,7 @@ pub(super) fn global(
         let slot = slots.get(&key);
         let has_one = done.contains(&node.id) || slot.is_some_and(|slot| !slot.live.is_empty());
         let is_eligible = || node.takes_tasks() && requirement.may_stay_on(node);
-        if has_one || !is_eligible() || !draft.is_open(&node.id) {
+        if has_one || !is_eligible() || draft.world.reaches.of(&node.id) != Reach::Up {
             continue;
         }
         let desired = first_desired(slot);

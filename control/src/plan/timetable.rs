@@ -66,7 +66,10 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
 fn agreed(world: World<'_>) -> Option<i64> {
     let now = world.wall.seconds();
     let ahead = world.state.time().seconds() - now;
-    let is_set = now >= SET_SINCE && !(BEHIND_MAX + 1..WRONG).contains(&ahead);
+    let own = world.described.get(world.leader);
+    let label = own.and_then(|own| own.engine.labels.get(CLOCK_LABEL));
+    let is_restored = label.is_some_and(|value| value == CLOCK_UNSET);
+    let is_set = !is_restored && now >= SET_SINCE && !(BEHIND_MAX + 1..WRONG).contains(&ahead);
     is_set.then_some(now)
 }
 

@@ -3,10 +3,11 @@
 use super::Refusal;
 use crate::calendar::Timetable;
 use crate::constraint::Constraint;
+use crate::limits::PORTS_MAX;
 use crate::model::*;
 use crate::template;
 use crate::units;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// Smallest memory limit or reservation, in bytes (Docker's 4 MiB).
@@ -46,7 +47,9 @@ fn is_dns_name(name: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
 }
 
-pub(super) fn service(spec: &ServiceSpec) -> Result<(), Refusal> {
+/// `before` is the service's current spec. What an older version accepted of it
+/// is not checked again, so that the service can always be scaled down.
+pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Refusal> {
     name(&spec.name)?;
     let runtime = spec.task_template.runtime.as_str();
     if !["", "container"].contains(&runtime) {
@@ -63,6 +66,16 @@ pub(super) fn service(spec: &ServiceSpec) -> Result<(), Refusal> {
     update(spec.update_config.as_ref())?;
     update(spec.rollback_config.as_ref())?;
     container(&spec.task_template.container_spec)?;
+    if before.is_none_or(|before| !template::is_same(spec, before)) {
+        template::check(spec).map_err(Refusal::invalid)?;
+        lines(&spec.task_template.container_spec)?;
+    }
+    let ports = |spec: &ServiceSpec| spec.endpoint_spec.as_ref().map_or(0, |of| of.ports.len());
+    if ports(spec) > PORTS_MAX.max(before.map_or(0, ports)) {
+        return Err(Refusal::invalid(format!(
+            "the limit \"published ports of a service\" is {PORTS_MAX}: publish fewer, or use the network host"
+        )));
+    }
     endpoint(spec.endpoint_spec.as_ref(), &spec.labels)?;
     keys(&spec.labels)?;
     mode(&spec.mode)?;
@@ -158,11 +171,7 @@ fn mode(mode: &ServiceMode) -> Result<(), Refusal> {
     if set.iter().filter(|is_set| **is_set).count() > 1 {
         return Err(Refusal::invalid("must specify only one service mode"));
     }
-    let job = mode.replicated_job.as_ref();
-    let most = mode
-        .replicas()
-        .max(job.map_or(0, ReplicatedJob::completions));
-    if most > REPLICAS_MAX {
+    if mode.slots() > REPLICAS_MAX {
         let message = format!("Number of replicas must be at most {REPLICAS_MAX}");
         return Err(Refusal::invalid(message));
     }
@@ -274,7 +283,6 @@ fn container(spec: &ContainerSpec) -> Result<(), Refusal> {
             return Err(Refusal::invalid(message));
         }
     }
-    template::check(spec).map_err(Refusal::invalid)?;
     if let Some(health) = &spec.healthcheck {
         let fields = [
             ("Interval", health.interval),
@@ -293,6 +301,21 @@ fn container(spec: &ContainerSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// Refuses text that would add a line to the task's `hosts` or `resolv.conf`.
+fn lines(spec: &ContainerSpec) -> Result<(), Refusal> {
+    let dns = spec.dns_config.iter();
+    let dns = dns.flat_map(|of| of.nameservers.iter().chain(&of.search).chain(&of.options));
+    // The node checks a hostname that is a template, once it is expanded.
+    let hostname = Some(&spec.hostname).filter(|name| !name.contains("{{"));
+    let mut all = spec.hosts.iter().chain(dns).chain(hostname);
+    match all.find(|text| text.contains(|c: char| c.is_control() && c != '\t')) {
+        Some(text) => Err(Refusal::invalid(format!(
+            "ContainerSpec: invalid hostname, host or DNS setting {text:?}: remove the control character"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn endpoint(spec: Option<&EndpointSpec>, labels: &Labels) -> Result<(), Refusal> {
     let Some(spec) = spec else { return Ok(()) };
     if !["", "vip", "dnsrr"].contains(&spec.mode.as_str()) {
@@ -302,7 +325,7 @@ fn endpoint(spec: Option<&EndpointSpec>, labels: &Labels) -> Result<(), Refusal>
         );
         return Err(Refusal::invalid(message));
     }
-    let mut published: Vec<PortConfig> = Vec::new();
+    let mut published: BTreeMap<u32, Vec<PortConfig>> = BTreeMap::new();
     for port in &spec.ports {
         if spec.mode == "dnsrr" && port.is_ingress() {
             let message =
@@ -332,6 +355,10 @@ fn endpoint(spec: Option<&EndpointSpec>, labels: &Labels) -> Result<(), Refusal>
             );
             return Err(Refusal::invalid(message));
         }
+        if port.published_port == 0 {
+            continue;
+        }
+        let published = published.entry(port.published_port).or_default();
         if published.iter().any(|other| port.collides(other)) {
             let message = "EndpointSpec: duplicate published ports provided";
             return Err(Refusal::invalid(message));
@@ -357,7 +384,7 @@ mod tests {
     fn wrong(change: impl FnOnce(&mut ServiceSpec)) -> String {
         let mut spec = spec();
         change(&mut spec);
-        service(&spec).unwrap_err().message
+        service(&spec, None).unwrap_err().message
     }
 
     #[test]
@@ -394,7 +421,7 @@ mod tests {
 
     #[test]
     fn a_plain_spec_is_right() {
-        assert_eq!(service(&spec()), Ok(()));
+        assert_eq!(service(&spec(), None), Ok(()));
     }
 
     #[test]

@@ -284,12 +284,17 @@ fn block(what: &str, text: &str, complaints: &mut Vec<String>) -> Option<Subnet>
 fn free_block(cluster: &Cluster, taken: &[Subnet]) -> Option<Subnet> {
     let bits = cluster.subnet_size.clamp(1, 30);
     let pools = cluster.default_addr_pool.iter();
+    let mut taken: Vec<Subnet> = taken.iter().copied().filter(|of| !of.is_v6()).collect();
+    taken.sort_by_key(|of| (of.ends().0, of.bits()));
     for pool in pools.filter_map(|pool| Subnet::parse(pool)) {
+        let mut ahead = taken.iter().peekable();
         let mut block = Some(pool.first(bits)).filter(|_| !pool.is_v6());
         while let Some(candidate) = block.filter(|of| pool.holds(*of)) {
-            // Behind the largest that is in the way.
-            let in_the_way = taken.iter().filter(|other| other.overlaps(candidate));
-            match in_the_way.min_by_key(|other| other.bits()) {
+            while ahead
+                .next_if(|of| of.ends().1 < candidate.ends().0)
+                .is_some()
+            {}
+            match ahead.peek().filter(|other| other.overlaps(candidate)) {
                 None => return Some(candidate),
                 Some(other) if other.bits() < bits => block = other.next().map(|of| of.first(bits)),
                 Some(_) => block = candidate.next(),

@@ -9,10 +9,12 @@ mod check;
 mod file;
 mod ipam;
 mod join;
+mod limits;
 mod login;
 mod names;
 mod network;
 mod node;
+mod ports;
 mod service;
 mod swarm;
 
@@ -22,7 +24,7 @@ pub use join::{Joined, NodeJoin};
 pub use network::check_mtu;
 pub use service::insert_defaults;
 pub use swarm::{CaRotate, Founding, SwarmInit};
-pub(crate) use swarm::{Managers, already, check_leave, leave_locked, new_cluster};
+pub(crate) use swarm::{Managers, already, check_leave, forced_spec, leave_locked, new_cluster};
 
 pub use crate::refusal::{Kind, Refusal};
 
@@ -186,10 +188,16 @@ type Outcome = Result<Accepted, Refusal>;
 
 /// Judges everything but making and leaving a cluster.
 pub(crate) fn judge(context: &mut Context<'_>, request: Request) -> Outcome {
+    let accepted = dispatch(context, request)?;
+    limits::check(context.state, &accepted.changes)?;
+    Ok(accepted)
+}
+
+fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
     match request {
         Request::SwarmInit(init) if init.force_new_cluster => Ok(Accepted {
             // The only manager is a quorum already.
-            changes: Vec::new(),
+            changes: forced_spec(context.state, &init, context.random)?,
             answer: Answer::Node(context.node.clone()),
         }),
         Request::SwarmInit(_) => Err(swarm::already()),

@@ -1,5 +1,6 @@
 //! Creating, changing and removing services.
 
+use super::ports::{FreePorts, OtherPorts};
 use super::*;
 use crate::allocate::{self, Allocator};
 use crate::calendar::is_scheduled;
@@ -15,7 +16,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
     if spec.name.is_empty() {
         spec.name = names::made_up(context.random);
     }
-    let mut spec = prepare(context.state, spec)?;
+    let mut spec = prepare(context.state, spec, None)?;
     spec.keep_scale(None);
     if context.state.service_named(&spec.name).is_some() {
         return Err(Refusal::conflict(format!(
@@ -79,7 +80,7 @@ pub(super) fn update(
             born: 0,
         });
     } else {
-        let spec = prepare(context.state, spec)?;
+        let spec = prepare(context.state, spec, Some(&previous))?;
         if spec.name != previous.name {
             let message = "renaming services is not supported";
             return Err(Refusal::not_implemented(message));
@@ -137,7 +138,11 @@ pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
 }
 
 /// Checks a spec and resolves what it names.
-fn prepare(state: &State, mut spec: ServiceSpec) -> Result<ServiceSpec, Refusal> {
+fn prepare(
+    state: &State,
+    mut spec: ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<ServiceSpec, Refusal> {
     if kind(&spec.mode) == "replicated" {
         // The count is stored, as dockerd does: Docker's client takes a
         // replicated service without one for a mode that it does not know.
@@ -152,7 +157,7 @@ fn prepare(state: &State, mut spec: ServiceSpec) -> Result<ServiceSpec, Refusal>
     if spec.task_template.networks.is_empty() {
         spec.task_template.networks = std::mem::take(&mut spec.networks);
     }
-    check::service(&spec)?;
+    check::service(&spec, before)?;
     file::check_named(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {
         if PREDEFINED.contains(&attachment.target.as_str()) {
@@ -237,25 +242,21 @@ fn publish(
         .iter()
         .map(|port| port.clone().filled_in(&spec.labels))
         .collect();
-    let mut taken = BTreeSet::new();
-    for other in context.state.services().filter(|other| other.id != *id) {
-        for port in &other.ports {
-            taken.insert((port.published_port, port.protocol().to_owned()));
-            check_conflict(&wanted, port, other)?;
+    let mut others = OtherPorts::new(context.state, id);
+    for port in wanted.iter().filter(|port| port.published_port != 0) {
+        for (taken, by) in others.at(port.published_port) {
+            check_conflict(port, taken, by)?;
         }
     }
     let processes = match wanted.is_empty() {
         true => Vec::new(),
         false => processes(context),
     };
-    for port in &wanted {
-        taken.insert((port.published_port, port.protocol.clone()));
-    }
+    let mut free = FreePorts::new(others, &wanted, before, &processes);
     let (mut ports, mut warnings) = (Vec::new(), Vec::new());
     for mut port in wanted {
         if port.published_port == 0 && port.is_ingress() {
-            port.published_port = choose(&port, before, &taken, &processes)?;
-            taken.insert((port.published_port, port.protocol.clone()));
+            port.published_port = free.choose(&port)?;
         }
         warnings.extend(check_processes(&processes, &port, before)?);
         ports.push(port);
@@ -263,12 +264,11 @@ fn publish(
     Ok((ports, warnings))
 }
 
-fn check_conflict(wanted: &[PortConfig], taken: &PortConfig, by: &Service) -> Result<(), Refusal> {
+fn check_conflict(port: &PortConfig, taken: &PortConfig, by: &Service) -> Result<(), Refusal> {
     let number = taken.published_port;
-    let mut wanted = wanted.iter();
-    let Some(port) = wanted.find(|port| port.collides(taken)) else {
+    if !port.collides(taken) {
         return Ok(());
-    };
+    }
     let name = &by.spec.name;
     let how = match (port.is_ingress(), taken.is_ingress()) {
         (_, true) => "as an ingress port",
@@ -348,37 +348,6 @@ fn check_processes(
         format!("{name} is not published on {more} more of {all} nodes")
     });
     Ok(named.chain(more).collect())
-}
-
-/// The port that it had, else one that no process has, else any: a single node may
-/// say that its processes have them all.
-fn choose(
-    port: &PortConfig,
-    before: &[PortConfig],
-    taken: &BTreeSet<(u32, String)>,
-    nodes: &[(&str, Vec<Listener>)],
-) -> Result<u32, Refusal> {
-    let is_free = |number: &u32| !taken.contains(&(*number, port.protocol.clone()));
-    let listeners = nodes.iter().flat_map(|(_, listeners)| listeners);
-    let listeners = listeners.filter(|of| of.protocol == port.protocol);
-    let busy: BTreeSet<u32> = listeners.map(|of| of.port.into()).collect();
-    let kept = before
-        .iter()
-        .find(|old| {
-            old.target_port == port.target_port
-                && old.protocol() == port.protocol()
-                && DYNAMIC_PORTS.contains(&old.published_port)
-        })
-        .map(|old| old.published_port);
-    let quiet = DYNAMIC_PORTS.filter(|number| !busy.contains(number));
-    kept.into_iter()
-        .chain(quiet)
-        .chain(DYNAMIC_PORTS)
-        .find(is_free)
-        .ok_or_else(|| {
-            let message = "no published port is free between 30000 and 32767";
-            Refusal::invalid(message)
-        })
 }
 
 fn kind(mode: &ServiceMode) -> &'static str {

@@ -150,6 +150,59 @@ pub(crate) fn new_cluster(
     Ok(changes)
 }
 
+/// Applies the settings of `init --force-new-cluster` to the cluster that goes on.
+/// What the request leaves at its default stays as it is.
+///
+/// # Errors
+/// The resulting spec is invalid.
+pub(crate) fn forced_spec(
+    state: &State,
+    init: &SwarmInit,
+    random: &mut Random,
+) -> Result<Vec<Change>, Refusal> {
+    let Some(before) = state.cluster() else {
+        return Ok(Vec::new());
+    };
+    let spec = overlaid(before.spec.clone(), with_defaults(init.spec.clone()));
+    if spec == before.spec {
+        return Ok(Vec::new());
+    }
+    check(&spec)?;
+    let lock = unlock_key(
+        state.lock(),
+        spec.encryption_config.auto_lock_managers,
+        false,
+        random,
+    );
+    let cluster = Change::PutCluster(Box::new(Cluster {
+        spec,
+        ..before.clone()
+    }));
+    Ok(std::iter::once(cluster).chain(lock).collect())
+}
+
+/// Returns `spec` with the settings of `asked` that differ from the defaults.
+fn overlaid(mut spec: ClusterSpec, asked: ClusterSpec) -> ClusterSpec {
+    let default = with_defaults(ClusterSpec::default());
+    macro_rules! take {
+        ($($field:ident).+) => {
+            if asked.$($field).+ != default.$($field).+ {
+                spec.$($field).+ = asked.$($field).+;
+            }
+        };
+    }
+    take!(orchestration);
+    take!(dispatcher);
+    take!(task_defaults);
+    take!(encryption_config);
+    take!(raft.snapshot_interval);
+    take!(raft.keep_old_snapshots);
+    take!(ca_config.node_cert_expiry);
+    take!(ca_config.external_cas);
+    spec.labels.extend(asked.labels);
+    spec
+}
+
 /// Where the first node is, and where its containers' traffic goes.
 fn lans(init: &SwarmInit) -> Vec<Subnet> {
     let addr = init.advertise_addr.parse::<SocketAddr>();
@@ -193,6 +246,11 @@ pub(super) fn update(
     let mut spec = spec;
     if spec.name.is_empty() {
         spec.name.clone_from(&cluster.spec.name);
+    }
+    // A client that drops labels must not open the swarm to its workers.
+    if let Some(access) = cluster.spec.labels.get(WORKER_ACCESS_LABEL) {
+        let label = spec.labels.entry(WORKER_ACCESS_LABEL.to_owned());
+        label.or_insert_with(|| access.clone());
     }
     let spec = with_defaults(spec);
     check(&spec)?;
@@ -338,6 +396,9 @@ fn check(spec: &ClusterSpec) -> Result<(), Refusal> {
             let message = format!("the URL of an external CA begins with https://, not {url:?}");
             return Err(Refusal::invalid(message));
         }
+    }
+    if let Some(access) = spec.labels.get(WORKER_ACCESS_LABEL) {
+        access.parse::<WorkerAccess>().map_err(Refusal::invalid)?;
     }
     if spec.dispatcher.heartbeat_period < 0 {
         let message = "heartbeat time period cannot be a negative duration";

@@ -1,6 +1,7 @@
 //! What a log entry does to the tables.
 
 use super::*;
+use crate::limits::weight;
 use serde::{Deserialize, Serialize};
 
 /// One result. Variants are only ever added at the end: logs outlive versions.
@@ -105,10 +106,7 @@ impl State {
                 self.put_service(*service);
             }
             Change::RemoveService(id) => self.remove_service(&id),
-            Change::PutRevision(revision) => {
-                let key = (revision.service.clone(), revision.number);
-                self.revisions.insert(key, Arc::new(*revision));
-            }
+            Change::PutRevision(revision) => self.put_revision(Arc::new(*revision)),
             Change::SetUpdateStatus { service, status } => {
                 if let Some(service) = self.services.get_mut(&service) {
                     stamp(&mut service.meta, index, at);
@@ -211,7 +209,18 @@ impl State {
         }
     }
 
+    pub(super) fn put_revision(&mut self, revision: Arc<Revision>) {
+        self.totals.add(weight(&revision));
+        let key = (revision.service.clone(), revision.number);
+        let before = self.revisions.insert(key, revision);
+        self.totals.remove(before.map_or(0, |of| weight(&of)));
+    }
+
     fn put_service(&mut self, service: Service) {
+        if let Some(before) = self.services.get(&service.id) {
+            self.totals.remove_service(before);
+        }
+        self.totals.add_service(&service);
         self.service_names
             .insert(service.spec.name.clone(), service.id.clone());
         let (id, revision) = (service.id.clone(), service.revision);
@@ -227,6 +236,7 @@ impl State {
 
     fn remove_service(&mut self, id: &ServiceId) {
         if let Some(service) = self.services.remove(id) {
+            self.totals.remove_service(&service);
             self.service_names.remove(&service.spec.name);
             self.rehold(&service.virtual_ips, &[]);
             self.drop_revision_unless_used((id.clone(), service.revision));
@@ -285,7 +295,8 @@ impl State {
             .get(&key.0)
             .is_some_and(|service| service.revision == key.1);
         if !is_current && !self.revision_users.contains_key(&key) {
-            self.revisions.remove(&key);
+            let before = self.revisions.remove(&key);
+            self.totals.remove(before.map_or(0, |of| weight(&of)));
         }
     }
 
@@ -299,6 +310,7 @@ impl State {
 
     fn remove_network(&mut self, id: &NetworkId) {
         if let Some(network) = self.networks.remove(id) {
+            self.totals.remove(weight(&network.spec));
             self.network_names.remove(&network.spec.name);
             self.cursors.addresses.remove(id);
         }
@@ -308,16 +320,23 @@ impl State {
         if let Some(file) = self.files.remove(id) {
             let key = (file.kind, file.spec.name.clone());
             self.file_names.remove(&key);
+            self.totals.remove(weight(&file.spec.labels));
         }
     }
 
     pub(super) fn put_file(&mut self, file: StoredFile) {
         let key = (file.kind, file.spec.name.clone());
         self.file_names.insert(key, file.id.clone());
-        self.files.insert(file.id.clone(), Arc::new(file));
+        self.totals.add(weight(&file.spec.labels));
+        let before = self.files.insert(file.id.clone(), Arc::new(file));
+        self.totals
+            .remove(before.map_or(0, |of| weight(&of.spec.labels)));
     }
 
     pub(super) fn index_network(&mut self, network: &Network) {
+        self.totals.add(weight(&network.spec));
+        let before = self.networks.get(&network.id);
+        self.totals.remove(before.map_or(0, |of| weight(&of.spec)));
         self.network_names
             .insert(network.spec.name.clone(), network.id.clone());
     }

@@ -10,6 +10,7 @@ mod held;
 mod lookup;
 mod revise;
 mod snapshot;
+mod totals;
 mod version;
 
 pub use change::Change;
@@ -21,6 +22,7 @@ use crate::model::*;
 use held::{Cursors, Held};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use totals::Totals;
 
 /// Removed nodes that are remembered; beyond it the first ones go. Their
 /// certificates will have run out, and no table knows them.
@@ -65,6 +67,7 @@ pub struct State {
     by_node: BTreeMap<NodeId, BTreeSet<AssignmentId>>,
     revision_users: BTreeMap<RevisionKey, u32>,
     held: Held,
+    totals: Totals,
 }
 
 impl State {

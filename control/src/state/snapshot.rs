@@ -101,12 +101,12 @@ impl State {
         for service in tables.services {
             let name = service.spec.name.clone();
             state.rehold(&[], &service.virtual_ips);
+            state.totals.add_service(&service);
             state.service_names.insert(name, service.id.clone());
             state.services.insert(service.id.clone(), service);
         }
         for revision in tables.revisions {
-            let key = (revision.service.clone(), revision.number);
-            state.revisions.insert(key, revision);
+            state.put_revision(revision);
         }
         for assignment in tables.assignments {
             state.put_assignment(assignment);

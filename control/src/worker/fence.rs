@@ -6,6 +6,9 @@
 
 use super::*;
 
+/// How long a restarted agent waits for the leader's first answer, in ms.
+const FIRST_ANSWER_MS: u64 = 2_000;
+
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     /// When it is over; `None`: the leader has not answered yet.
@@ -57,7 +60,7 @@ impl Worker {
     /// What runs when the agent starts gets the time to ask, and no more: how
     /// long the agent was away nobody knows.
     pub(super) fn begin_fence(&mut self, at: Moment) {
-        self.fence.until = Some(at.now.plus(FENCE_RENEW_MS));
+        self.fence.until = Some(at.now.plus(FIRST_ANSWER_MS));
         self.fence.is_barred = true;
     }
 

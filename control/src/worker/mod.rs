@@ -4,6 +4,7 @@
 //! **Invariant:** an attempt's number is durable before its first step leaves,
 //! so no attempt id is used twice. It does not know how a step is done.
 
+mod admission;
 mod fence;
 mod limit;
 mod local;
@@ -207,6 +208,8 @@ pub struct Worker {
     locals: Locals,
     fence: Fence,
     gauges: Gauges,
+    /// `None`: not known yet.
+    room: Option<crate::limits::NodeRoom>,
     out: Out,
 }
 
@@ -236,6 +239,7 @@ impl Worker {
 
     /// Goes on from what the executor found.
     pub fn go_on(&mut self, at: Moment, found: Vec<Observation>) {
+        self.shed_unstarted(&found);
         for observation in found {
             self.observe_found(at, observation);
         }
@@ -254,7 +258,7 @@ impl Worker {
 
     /// Takes in what this node is told. An older generation is refused: it
     /// would bring back what is over.
-    pub fn assign(&mut self, at: Moment, set: AssignmentSet) {
+    pub fn assign(&mut self, at: Moment, mut set: AssignmentSet) {
         if set.node == self.node && set.generation < self.generation {
             return;
         }
@@ -264,6 +268,7 @@ impl Worker {
             self.history_limit = set.history_limit;
             self.out.records.push(self.told());
         }
+        self.admit(&mut set.assignments);
         let mut named = BTreeSet::new();
         for assigned in set.assignments {
             named.insert(assigned.id.clone());
@@ -500,7 +505,9 @@ impl Worker {
             return;
         };
         let slot = run.slot();
-        self.tasks.retain(|_, (of, _)| of != id);
+        for attempt in &run.seen().attempts {
+            self.tasks.remove(&attempt.task);
+        }
         if let Some(of_slot) = self.slots.get_mut(&slot) {
             of_slot.remove(&(run.assigned().born, id.clone()));
             if of_slot.is_empty() {

@@ -66,8 +66,10 @@ impl Worker {
                 let Some(run) = self.runs.get_mut(&assignment) else {
                     return;
                 };
+                for attempt in &run.seen().attempts {
+                    self.tasks.remove(&attempt.task);
+                }
                 run.restore(at.now, seen, attempts, restarts);
-                self.tasks.retain(|_, (of, _)| *of != assignment);
                 for attempt in &run.seen().attempts {
                     let place = (assignment.clone(), attempt.number);
                     self.tasks.insert(attempt.task.clone(), place);

@@ -14,6 +14,45 @@ pub(super) const DELAY_NANOS: i64 = 5 * SECOND;
 const UNSTARTED_MS_MIN: u64 = 100;
 const UNSTARTED_MS_MAX: u64 = 30_000;
 
+/// An attempt that ends sooner has crashed at its start, in ms: Docker's value.
+const CRASH_MS: u64 = 10_000;
+/// The least pause after each crash in a row, in ms; the last one repeats. A task
+/// that was killed a few times is still replaced at once.
+const CRASH_PAUSES_MS: [u64; 8] = [0, 0, 0, 500, 2_000, 8_000, 30_000, 60_000];
+/// The least time between two starts of a task that keeps ending soon after
+/// [`CRASH_MS`], in ms. A restart writes about 200 kB, so this is 36 MB an hour.
+const CYCLE_MS: u64 = 20_000;
+/// Such short runs in a row that are restarted at once.
+const SHORT_RUNS_FREE: usize = 3;
+
+/// Slows a crash loop down, whatever the policy's delay, to spare the disk.
+#[derive(Debug, Default)]
+pub(super) struct Backoff {
+    crashes: usize,
+    short_runs: usize,
+}
+
+impl Backoff {
+    /// Counts an attempt that ran for so long, and returns the least pause, in ms.
+    pub(super) fn pause_ms(&mut self, ran_ms: u64) -> u64 {
+        if ran_ms < CRASH_MS {
+            let pause_ms = CRASH_PAUSES_MS[self.crashes];
+            self.crashes = (self.crashes + 1).min(CRASH_PAUSES_MS.len() - 1);
+            return pause_ms;
+        }
+        self.crashes = 0;
+        self.short_runs = if ran_ms < CYCLE_MS {
+            self.short_runs + 1
+        } else {
+            0
+        };
+        match self.short_runs > SHORT_RUNS_FREE {
+            true => CYCLE_MS - ran_ms,
+            false => 0,
+        }
+    }
+}
+
 /// Whether another attempt is made, `restarts` being when earlier ones were.
 pub(super) fn allows(
     policy: Option<&RestartPolicy>,
@@ -98,6 +137,19 @@ mod tests {
         assert!(allows(Some(&lately), failed, &at, now));
         let strict = policy(RestartCondition::Any, 1, 30);
         assert!(!allows(Some(&strict), failed, &at, now));
+    }
+
+    #[test]
+    fn a_crash_loop_restarts_at_most_190_times_an_hour() {
+        for ran_ms in [0, 900, 9_999, 10_000, 15_000, 20_000] {
+            let (mut backoff, mut elapsed, mut restarts) = (Backoff::default(), 0, 0);
+            while elapsed < 3_600_000 {
+                elapsed += ran_ms + backoff.pause_ms(ran_ms);
+                restarts += 1;
+            }
+            assert!(restarts <= 190, "{restarts} runs of {ran_ms} ms");
+            assert_eq!(backoff.pause_ms(CYCLE_MS), 0, "it ran for a while");
+        }
     }
 
     #[test]

@@ -48,6 +48,7 @@ pub(super) struct Run {
     next_at: Option<Millis>,
     /// Attempts in a row that never ran.
     unstarted: u32,
+    backoff: restart::Backoff,
     limit: StartLimit,
     /// Why the node itself stops the latest attempt.
     verdict: Option<&'static str>,
@@ -453,7 +454,7 @@ impl Run {
         last.ended = Some(at.now);
         self.limit.note(at.now, state);
         last.health = Health::None;
-        let has_run = last.has_run();
+        let ran_ms = last.running_since.map(|since| at.now.since(since));
         if let Some(container) = &mut last.status.container {
             container.pid = 0;
         }
@@ -469,10 +470,10 @@ impl Run {
         let due = at.now.plus_nanos(restart::delay_nanos(policy));
         self.restarts.push(at.now);
         self.forget_old_restarts(at.now);
-        if has_run {
+        if let Some(ran_ms) = ran_ms {
             // Prepared at once, so that preparing overlaps with the delay.
             self.next_at = Some(at.now);
-            self.start_at = due;
+            self.start_at = due.max(at.now.plus(self.backoff.pause_ms(ran_ms)));
         } else {
             self.unstarted = self.unstarted.saturating_add(1);
             let least = at.now.plus(restart::unstarted_ms(self.unstarted));

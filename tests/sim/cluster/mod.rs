@@ -14,7 +14,8 @@
 //! `rollouts` what of services that are updated,
 //! `survivor` what stays when all managers but one are lost, `settled` what
 //! must hold in the end, and `newer` how a program of a later version talks.
-//! `broken` breaks worlds on purpose, to see that the checks see it.
+//! `broken` breaks worlds on purpose, to see that the checks see it. `wifi` stalls
+//! links, and times the failover.
 //!
 //! Invariant: one seed decides everything that is sent.
 
@@ -32,6 +33,7 @@ mod settled;
 mod shape;
 mod survivor;
 mod vault;
+mod wifi;
 
 use crate::chance::Chance;
 use crate::executor::Fate;
@@ -71,6 +73,9 @@ enum Event {
     Found(usize, usize),
     /// Something on the net, for a node.
     Net(usize, Turn),
+    /// A node's link stalls, and recovers.
+    LinkStalls(usize),
+    LinkRecovers(usize),
     /// The checks look.
     Look,
 }
@@ -176,6 +181,7 @@ impl Cluster {
             Event::Seal(n, _) | Event::Unlock(n, _) => Some(*n),
             Event::Follow(n) => Some(*n),
             Event::Start(_) | Event::Found(..) | Event::Look => None,
+            Event::LinkStalls(_) | Event::LinkRecovers(_) => None,
         };
         let still = board.and_then(|n| self.nodes[n].still_until(self.now));
         if let Some(until) = still {
@@ -192,6 +198,8 @@ impl Cluster {
             Event::Follow(n) => self.follow(n),
             Event::Found(one, other) => self.network.open(one, other),
             Event::Net(n, turn) => self.net(n, turn),
+            Event::LinkStalls(n) => self.begin_link_stall(n),
+            Event::LinkRecovers(n) => self.end_link_stall(n),
             Event::Look => {
                 self.after(LOOK_MS, Event::Look);
                 self.look();

@@ -45,6 +45,7 @@ pub(super) struct Node {
     pub(super) off_since: Option<u64>,
     /// It is not to start.
     pub(super) is_away: bool,
+    pub(super) is_link_stalled: bool,
     /// It stands still, since then and until then.
     pub(super) still: Option<(u64, u64)>,
     /// Everything that it does takes up to so much longer, in ms.
@@ -121,6 +122,7 @@ impl Node {
             wake_at: None,
             off_since: Some(0),
             is_away: false,
+            is_link_stalled: false,
             still: None,
             lag_ms: 0,
             trust: Trust::default(),

@@ -199,6 +199,16 @@ impl Cluster {
 
     /// Its answer, if there is one in time.
     pub(super) fn ask(&mut self, n: usize, request: Request, about: About) -> Option<Answer> {
+        self.ask_within(n, request, about, PATIENCE_MS)?.ok()
+    }
+
+    pub(super) fn ask_within(
+        &mut self,
+        n: usize,
+        request: Request,
+        about: About,
+        timeout_ms: u64,
+    ) -> Option<Result<Answer, Refusal>> {
         let ticket = self.operators.ask(n, about.clone());
         self.note(format!(
             "{n} is asked {ticket}: {}",
@@ -210,13 +220,13 @@ impl Cluster {
             request,
         };
         self.input(n, input);
-        let end = self.now + PATIENCE_MS;
+        let end = self.now + timeout_ms;
         while self.now < end && self.operators.open.contains_key(&ticket) {
             self.run(20);
         }
         let answer = self.operators.answer.take();
         let (_, answer) = answer.filter(|(of, _)| *of == ticket)?;
-        answer.ok()
+        Some(answer)
     }
 
     pub(super) fn view_of(&self, n: usize) -> Option<View<'_>> {

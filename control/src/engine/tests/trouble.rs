@@ -284,8 +284,6 @@ fn long_heartbeats_have_tasks_wait_for_a_silent_node() {
     let period = 10 * SECOND;
     let update = swarm_update(&cluster, |spec| spec.dispatcher.heartbeat_period = period);
     net.ask(update).unwrap();
-    let patience = |of: &str| net.node(leader).engine.patience_ms(&of.into());
-    assert_eq!(["n4", "invented"].map(patience), [30_000, 0]);
     net.create("web", 5);
     net.run(2_000);
     assert_eq!(net.spread(), [1; 5]);
@@ -302,7 +300,7 @@ fn long_heartbeats_have_tasks_wait_for_a_silent_node() {
     };
     let told = status(&mut net);
     assert_eq!(told.state, NodeState::Unknown, "{told:?}");
-    assert!(told.message.contains("fell silent"), "{told:?}");
+    assert!(told.message.contains("its tasks stay"), "{told:?}");
     assert_eq!(net.spread().iter().sum::<usize>(), 4, "its task stays");
     net.run(20_000);
     assert_eq!(status(&mut net).state, NodeState::Down);
@@ -384,11 +382,11 @@ fn an_agent_that_ends_leaves_a_fenced_task_its_whole_lease() {
         while lease(&mut net) == before {
             net.run(10);
         }
-        net.run(1_500);
+        net.run(700);
         let before = lease(&mut net);
         net.node(here).input(ends);
         net.run(100);
-        assert!(lease(&mut net).since(before) >= 1_400);
+        assert!(lease(&mut net).since(before) >= 600);
     }
 }
 

@@ -41,3 +41,42 @@ fn who_is_said_to_have_left_objects_whatever_the_number() {
         assert!(back.is_some(), "buried by {incarnation}");
     }
 }
+
+#[test]
+fn an_untrusted_member_has_no_other_member_marked_down() {
+    for (is_restricted, is_leaving) in [(false, false), (true, false), (true, true)] {
+        let mut net = whole(23);
+        for board in 0..5 {
+            let trusted = is_restricted.then(|| [name(1)].into());
+            net.act(board, |gossip, _| gossip.trust_only(trusted));
+        }
+        for _ in 0..30 {
+            let victim = identity::Identity {
+                is_leaving,
+                ..net.gossip(0).swim.me().clone()
+            };
+            let said = Say::Down(vec![foca::Member::down(victim)]).bytes();
+            for board in [0, 1, 2, 4] {
+                net.act(board, |gossip, now| gossip.message(now, &name(3), &said));
+            }
+            net.run(1_000);
+        }
+        let is_marked = net
+            .boards
+            .iter()
+            .flat_map(|board| &board.went)
+            .any(|(_, _, is_up)| !is_up);
+        assert_eq!(is_marked, !is_restricted, "leaving: {is_leaving}");
+    }
+}
+
+#[test]
+fn untrusted_members_still_notice_a_dead_one() {
+    let mut net = whole(24);
+    for board in 0..5 {
+        net.act(board, |gossip, _| gossip.trust_only(Some([name(1)].into())));
+    }
+    net.crash(2);
+    let took = net.wait(8_000, |net| net.all_say(&name(2), false));
+    assert!(took.is_some(), "{}", net.tell());
+}

@@ -524,6 +524,7 @@ fn a_body_survives_unknown_parts() {
             version: 1,
         },
         &body(2),
+        &[],
     );
     assert_eq!(
         Record::merge(&Seal(name(2)), None, &record.whole(&name(1))),
@@ -536,7 +537,7 @@ fn a_link_that_a_record_does_not_name_is_unknown() {
     let read = |link_mtu| {
         let mut body = body(1);
         body.condition.link_mtu = link_mtu;
-        let record = Record::sign(&Seal(name(1)), &name(1), Stamp::default(), &body);
+        let record = Record::sign(&Seal(name(1)), &name(1), Stamp::default(), &body, &[]);
         record.body().condition.link_mtu
     };
     assert_eq!(read(Some(1400)), Some(1400));
@@ -546,7 +547,7 @@ fn a_link_that_a_record_does_not_name_is_unknown() {
 #[test]
 fn listeners_are_read_from_a_record_alone_and_with_the_rest() {
     let mut body = body(1);
-    let sign = |body: &Body| Record::sign(&Seal(name(1)), &name(1), Stamp::default(), body);
+    let sign = |body: &Body| Record::sign(&Seal(name(1)), &name(1), Stamp::default(), body, &[]);
     assert!(sign(&body).listeners().is_empty());
     let sshd = crate::model::Listener {
         protocol: "tcp".into(),

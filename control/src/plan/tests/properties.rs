@@ -346,7 +346,7 @@ fn replicas_differ_by_at_most_one_where_there_is_room() {
 /// No node that could take one more has two fewer than another.
 fn assert_even(stage: &Stage, name: &str, seed: u8) {
     let world = stage.world();
-    let mut loads = Loads::measure(world, |_| true);
+    let mut loads = Loads::measure(world);
     let service = loads.service(&name.into());
     let probe = Assignment {
         service: name.into(),

@@ -40,8 +40,10 @@ fn a_lost_node_is_waited_for_as_long_as_a_service_wants() {
     stage.settle();
     let before = stage.state.assignments_on(&"n0001".into()).count();
     stage.reach(1, Reach::Down);
-    let (_, wake_at) = stage.plan();
     let until = stage.now.plus(600_000);
+    stage.plan();
+    stage.obey();
+    let (_, wake_at) = stage.plan();
     assert_eq!(wake_at, Some(until));
     let there = ["web", "db"].map(|name| stage.on(name, 1));
     assert_eq!((before, there), (2, [0, 1]));
@@ -261,8 +263,10 @@ fn a_node_that_comes_back_stops_what_was_replaced() {
     stage.settle();
     stage.reach(1, Reach::Down);
     stage.plan();
-    assert_eq!(stage.per_node("web"), [2], "replaced at once");
-    assert_eq!(stage.running("web"), 2, "one of them is lost");
+    assert_eq!((stage.on("web", 1), stage.on("web", 2)), (1, 2));
+    stage.obey();
+    stage.plan();
+    assert_eq!(stage.per_node("web"), [2], "its replacement runs");
     stage.reach(1, Reach::Up);
     stage.settle();
     assert_eq!(stage.per_node("web"), [2], "nothing moves back");
@@ -270,7 +274,23 @@ fn a_node_that_comes_back_stops_what_was_replaced() {
 }
 
 #[test]
-fn a_flapping_node_is_held_off_and_then_taken_again() {
+fn a_node_that_returns_before_the_replacement_runs_keeps_its_task() {
+    let mut stage = Stage::new(2);
+    stage.create("web", 2, |_| {});
+    stage.settle();
+    let ids = |stage: &Stage| Vec::from_iter(stage.live("web").iter().map(|of| of.id.clone()));
+    let before = ids(&stage);
+    stage.reach(1, Reach::Down);
+    stage.plan();
+    assert_eq!(stage.live("web").len(), 3);
+    stage.reach(1, Reach::Up);
+    stage.plan();
+    stage.settle();
+    assert_eq!(ids(&stage), before);
+}
+
+#[test]
+fn a_flapping_node_is_ranked_last_and_never_excluded() {
     let mut stage = Stage::new(2);
     for _ in 0..3 {
         stage.reach(1, Reach::Down);
@@ -286,9 +306,6 @@ fn a_flapping_node_is_held_off_and_then_taken_again() {
             ..Placement::default()
         });
     });
-    stage.settle();
-    assert!(stage.why().contains("too many outages of late on 1 node"));
-    stage.now = stage.plan().1.expect("it wakes when the hold is over");
     stage.settle();
     assert_eq!(stage.per_node("more"), [2]);
 }

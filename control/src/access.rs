@@ -1,0 +1,116 @@
+//! What nodes believe of a worker when the swarm's worker access is not `full`.
+//!
+//! Routes are built from what each node gossips about itself. The leader
+//! therefore tells all nodes which services and addresses it gave to each worker,
+//! and they drop whatever else a worker claims.
+//!
+//! [`Bulletin`] cannot gain a field: format 1 stores it in the middle of a batch
+//! of records. The restrictions travel as one entry of [`Bulletin::measured`]
+//! with a prefix that no service id has, which older versions store and ignore.
+
+use crate::model::*;
+use crate::routes::Said;
+use crate::state::State;
+use crate::wire::Bulletin;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+const PREFIX: &str = "restrictions:";
+
+/// What the leader gave to one worker.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Grant {
+    /// The services of which it has a task that is meant to run.
+    services: BTreeSet<ServiceId>,
+    addresses: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Restrictions {
+    pub(crate) access: WorkerAccess,
+    grants: BTreeMap<NodeId, Grant>,
+    #[serde(skip)]
+    overlays: BTreeSet<NetworkId>,
+    /// The names and aliases of all services, in lower case.
+    #[serde(skip)]
+    service_names: BTreeSet<String>,
+}
+
+impl Restrictions {
+    fn new(access: WorkerAccess) -> Self {
+        Self {
+            access,
+            grants: BTreeMap::new(),
+            overlays: BTreeSet::new(),
+            service_names: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the bulletin's entry for a swarm; `None`: workers have full access.
+    pub(crate) fn encode(state: &State) -> Option<ServiceId> {
+        let access = state.cluster()?.worker_access();
+        let mut all = (access != WorkerAccess::Full).then(|| Self::new(access))?;
+        for node in state.nodes() {
+            let grant = all.grants.entry(node.id.clone()).or_default();
+            let live = state.assignments_on(&node.id).filter(|of| of.is_live());
+            grant.services.extend(live.map(|of| of.service.clone()));
+            let of_tasks = state.assignments_on(&node.id).flat_map(|of| &of.addresses);
+            for address in of_tasks.chain(&node.addresses) {
+                let on = grant.addresses.entry(address.network.clone());
+                on.or_default().insert(address.ip);
+            }
+        }
+        let bytes = crate::disk::encode(&all);
+        Some(ServiceId(format!("{PREFIX}{}", STANDARD.encode(bytes))))
+    }
+
+    /// Reads them from a bulletin. An entry that does not decode grants nothing.
+    pub(crate) fn decode(bulletin: &Bulletin) -> Option<Self> {
+        let text = bulletin.measured.last()?.as_str().strip_prefix(PREFIX)?;
+        let bytes = STANDARD.decode(text).unwrap_or_default();
+        let mut all = postcard::from_bytes(&bytes).unwrap_or(Self::new(WorkerAccess::None));
+        let overlays = bulletin.networks.iter().filter(|of| of.is_overlay());
+        all.overlays = overlays.map(|network| network.id.clone()).collect();
+        let names = bulletin.directory.iter().flat_map(|entry| &entry.names);
+        let names = names.flat_map(|(_, names)| names);
+        all.service_names = names.map(|name| name.to_ascii_lowercase()).collect();
+        Some(all)
+    }
+
+    /// Removes from a worker's claims all that the leader did not give to it.
+    pub(crate) fn filter(&self, node: &NodeId, said: &mut Said) {
+        let Some(grant) = self.grants.get(node) else {
+            *said = Said::default();
+            return;
+        };
+        // On other networks, such as macvlan, nodes choose addresses themselves.
+        let is_granted = |of: &Address| {
+            let granted = grant.addresses.get(&of.network);
+            !self.overlays.contains(&of.network) || granted.is_some_and(|ips| ips.contains(&of.ip))
+        };
+        said.running.retain(|task| {
+            grant.services.contains(&task.service) && task.addresses.iter().all(is_granted)
+        });
+        said.addresses
+            .retain(|addresses| addresses.iter().all(is_granted));
+        if let Some(place) = &mut said.place {
+            place.addresses.retain(is_granted);
+        }
+        for container in &mut said.names {
+            container.names.retain(|name| !self.is_of_a_service(name));
+        }
+    }
+
+    /// Returns whether a name is a service's, or that of its tasks.
+    fn is_of_a_service(&self, name: &str) -> bool {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        let name = name.strip_prefix("tasks.").unwrap_or(&name);
+        let prefixes = name.match_indices('.').map(|(at, _)| &name[..at]);
+        prefixes
+            .chain([name])
+            .any(|prefix| self.service_names.contains(prefix))
+    }
+}

@@ -1,0 +1,156 @@
+//! Extends the election and check-quorum timeouts on links that stall.
+//!
+//! Leader and followers exchange a heartbeat every 400 ms, so each sees the
+//! stalls of its link. After a stall, a follower waits longer before it
+//! campaigns and a leader waits longer before it steps down. A waiting follower
+//! still votes, so one bad link does not slow the election of the others.
+//!
+//! Invariant: [`Consensus::has_lease`] ends when a leader without an extension
+//! would have stepped down, so fencing does not depend on the extension.
+
+use super::*;
+use crate::model::Millis;
+use crate::stalls::Stalls;
+use std::collections::BTreeSet;
+
+/// The length of a tick, in ms.
+pub(crate) const TICK_MS: u64 = 100;
+/// A silence of two heartbeats is a stall, in ms.
+const STALL_MS_MIN: u64 = 2 * HEARTBEAT_TICKS as u64 * TICK_MS;
+/// A timeout is extended by this multiple of the longest recent stall, ...
+const STALL_FACTOR: u64 = 2;
+/// ... and by this at most, in ms.
+const EXTENSION_MS_MAX: u64 = 6_000;
+/// Reads that are remembered. Those of a lost leadership are never confirmed.
+const OWN_READS_MAX: usize = 64;
+/// A quorum read renews the lease if it is confirmed within this time, in ms.
+const READ_MS_MAX: u64 = *ELECTION_TICKS.start() as u64 * TICK_MS;
+
+#[derive(Debug, Default)]
+struct Link {
+    heard_at: Option<Millis>,
+    /// A heartbeat or its response is missing.
+    is_overdue: bool,
+    stalls: Stalls,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Timeouts {
+    /// Counted in ticks.
+    now: Millis,
+    links: BTreeMap<u64, Link>,
+    /// How long the current timeout has been extended, in ms.
+    waited_ms: u64,
+    /// This leader has missed a quorum check and has not been confirmed since.
+    pub(super) is_unconfirmed: bool,
+    /// The read that is to confirm it, and when it was sent.
+    read: Option<(u64, Millis)>,
+    /// The latest of those reads, which no caller asked for.
+    own_reads: BTreeSet<u64>,
+}
+
+impl Timeouts {
+    /// Notes a Raft message from a peer.
+    pub(super) fn heard(&mut self, peer: u64) {
+        let link = self.links.entry(peer).or_default();
+        let before = link.heard_at.replace(self.now);
+        if std::mem::take(&mut link.is_overdue)
+            && let Some(before) = before
+        {
+            link.stalls.record(self.now, self.now.since(before));
+        }
+    }
+
+    /// Notes that a peer has restarted, so its silence was no stall.
+    pub(super) fn restarted(&mut self, peer: u64) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            (link.heard_at, link.is_overdue) = (None, false);
+        }
+    }
+
+    /// Notes that a quorum has confirmed a read. Returns whether this module sent it.
+    pub(super) fn take_read(&mut self, read: u64) -> bool {
+        let is_fresh = |(number, at)| number == read && self.now.since(at) <= READ_MS_MAX;
+        if self.read.is_some_and(is_fresh) {
+            (self.is_unconfirmed, self.read) = (false, None);
+        }
+        self.own_reads.remove(&read)
+    }
+
+    /// Spends a tick of the extension that the links to `peers` allow. Returns
+    /// false if it is used up.
+    fn extend(&mut self, peers: &[u64]) -> bool {
+        let links = peers.iter().filter_map(|peer| self.links.get(peer));
+        let longest = links.filter_map(|of| of.stalls.longest_ms(self.now)).max();
+        let allowed = (STALL_FACTOR * longest.unwrap_or(0)).min(EXTENSION_MS_MAX);
+        self.waited_ms += TICK_MS;
+        self.waited_ms <= allowed
+    }
+}
+
+impl Consensus {
+    /// Returns whether this member leads and a quorum has answered it recently.
+    /// Only then may it renew the leases of fenced tasks, or plan.
+    pub(crate) fn has_lease(&self) -> bool {
+        self.is_leader() && !self.timeouts.is_unconfirmed
+    }
+
+    /// Advances the clock by a tick, and marks the peers that are overdue.
+    pub(super) fn tick_links(&mut self) {
+        let (raft, timeouts) = (&self.raw.raft, &mut self.timeouts);
+        let now = timeouts.now.plus(TICK_MS);
+        timeouts.now = now;
+        timeouts.links.retain(|peer, link| {
+            if raft.state == StateRole::Leader || raft.leader_id == *peer {
+                link.is_overdue |= link.heard_at.is_some_and(|at| now.since(at) > STALL_MS_MIN);
+            } else if !link.is_overdue {
+                link.heard_at = None;
+            }
+            raft.prs().get(*peer).is_some()
+        });
+        if raft.election_elapsed == 0 {
+            timeouts.waited_ms = 0;
+        }
+        if raft.state != StateRole::Leader {
+            (timeouts.is_unconfirmed, timeouts.read) = (false, None);
+        }
+    }
+
+    /// Returns true if this follower is to wait another tick for its leader,
+    /// although its election timeout is over.
+    pub(super) fn extend_election(&mut self) -> bool {
+        let raft = &mut self.raw.raft;
+        let extends = raft.state == StateRole::Follower && self.timeouts.extend(&[raft.leader_id]);
+        if extends {
+            // The library refuses votes until this has passed.
+            raft.election_elapsed = raft.election_elapsed.max(raft.election_timeout());
+        }
+        extends
+    }
+
+    /// Postpones a quorum check that this leader would fail in the next tick.
+    pub(super) fn extend_leadership(&mut self) {
+        let voters = self.voters().to_vec();
+        let raft = &mut self.raw.raft;
+        let is_active =
+            |id: &&u64| **id == raft.id || raft.prs().get(**id).is_some_and(|of| of.recent_active);
+        let has_quorum = voters.iter().filter(is_active).count() > voters.len() / 2;
+        let is_due = raft.election_elapsed + 1 >= raft.election_timeout();
+        if is_due && !has_quorum && self.timeouts.extend(&voters) {
+            raft.election_elapsed = raft.election_timeout() - 2;
+            self.timeouts.is_unconfirmed = true;
+            return;
+        }
+        // The responses that arrive after a stall may be seconds old.
+        let now = self.timeouts.now;
+        let is_asked = (self.timeouts.read).is_some_and(|(_, at)| now.since(at) <= READ_MS_MAX);
+        if self.timeouts.is_unconfirmed && has_quorum && !is_asked {
+            self.timeouts.read = self.read().ok().map(|number| (number, now));
+            let own_reads = &mut self.timeouts.own_reads;
+            own_reads.extend(self.timeouts.read.map(|(number, _)| number));
+            if own_reads.len() > OWN_READS_MAX {
+                own_reads.pop_first();
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Reacts to nodes that go down and come back: sets how long their tasks wait,
+//! and logs each change of state on the leader.
+
+use super::*;
+use crate::outages::Return;
+
+/// How long a request waits for a leader or for the fate of its proposal, in ms:
+/// a first stall of 4 s and an election.
+const LEADER_WAIT_MS: u64 = 6_000;
+/// The same after recent stalls, when those of several managers may overlap.
+const STALLING_LEADER_WAIT_MS: u64 = 25_000;
+
+impl Engine {
+    /// Returns how long a request should wait for a leader, in ms.
+    pub(super) fn leader_wait_ms(&self, now: Millis) -> u64 {
+        match self.outages.has_stalls(now) {
+            true => STALLING_LEADER_WAIT_MS,
+            false => LEADER_WAIT_MS,
+        }
+    }
+
+    /// Handles a node that gossip declared down without a goodbye.
+    pub(super) fn begin_outage(&mut self, now: Millis, node: &NodeId) {
+        let managers: Vec<NodeId> = self.told_managers().cloned().collect();
+        let Some(gossip) = &mut self.gossip else {
+            return;
+        };
+        self.outages
+            .begin(now, node, gossip.life(node), gossip.detection_ms());
+        gossip.watch_for_return(now, node, &managers);
+        // Only nodes of the tables are waited for: a member may invent others.
+        let cluster = self.state.node(node).and(self.state.cluster());
+        let configured_ms = cluster.map_or(0, Cluster::patience_ms);
+        if configured_ms > 0 {
+            self.reach.miss(node, now.plus(configured_ms));
+        }
+    }
+
+    /// Handles a node that gossip declared up.
+    pub(super) fn end_outage(&mut self, now: Millis, node: &NodeId) {
+        let Some(gossip) = &self.gossip else { return };
+        let (life, is_pair) = (gossip.life(node), gossip.members().count() == 1);
+        let Some(back) = self.outages.end(now, node, life) else {
+            return;
+        };
+        let is_member = self.state.node(node).is_some();
+        let is_pair = is_pair && self.state.nodes().nth(2).is_none();
+        if let Some(lead) = self.lead_mut().filter(|_| is_member) {
+            // Of two nodes, the leader cannot tell whose link stalled.
+            if back.is_remote_stall || is_pair && !back.has_restarted {
+                lead.reaches.note_stall(now, node);
+            }
+            lead.returns.insert(node.clone(), back);
+        }
+    }
+
+    /// Updates how long the tasks of silent nodes wait.
+    pub(super) fn update_deadlines(&mut self, now: Millis) {
+        let Some(gossip) = self.gossip.as_ref().filter(|_| self.manager.is_some()) else {
+            return;
+        };
+        let mut has_news = false;
+        for (node, until) in self.outages.deadlines(now, |node| gossip.last_heard(node)) {
+            has_news |= self.state.node(&node).is_some() && self.reach.miss(&node, until);
+        }
+        if has_news {
+            self.reach_changed();
+        }
+    }
+
+    /// Logs, on the leader, which of these nodes changed their state and why.
+    pub(super) fn log_states(&mut self, now: Millis, touched: &Touched) {
+        let Some(lead) = self.manager.as_mut().and_then(|of| of.lead.as_mut()) else {
+            return;
+        };
+        let ids = touched.among(self.state.nodes().map(|node| &node.id));
+        for node in ids.filter_map(|id| self.state.node(id)) {
+            let (id, state) = (&node.id, self.reach.state(&node.id));
+            let before = lead.logged.insert(id.clone(), state);
+            let back = lead.returns.remove(id);
+            // A new leader does not list the nodes that are fine or not yet heard.
+            if before == Some(state) || before.is_none() && state != NodeState::Down {
+                continue;
+            }
+            let name = format!("node {} ({id})", node.description.hostname.escape_debug());
+            match (state, self.outages.silence_ms(now, id)) {
+                (NodeState::Ready, _) => log::info!("{name} is Ready: {}", why_ready(back)),
+                (NodeState::Unknown, _) => {
+                    log::info!("{name} is Unknown: {}", self.reach.message(id));
+                }
+                (_, Some(ms)) => log::warn!("{name} is Down: no answer for {}", seconds(ms)),
+                (_, None) if self.reach.is_gone(id) => {
+                    log::info!("{name} is Down: it shut down or left the swarm");
+                }
+                (_, None) => log::warn!("{name} is Down: no answer since the last election"),
+            }
+        }
+    }
+}
+
+fn why_ready(back: Option<Return>) -> String {
+    match back {
+        None => "it answers the leader".to_owned(),
+        Some(back) if back.has_restarted => {
+            format!("its agent started again after {}", seconds(back.silence_ms))
+        }
+        Some(back) => format!("its link is back after {}", seconds(back.silence_ms)),
+    }
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
+}

@@ -1,0 +1,69 @@
+//! Decides whom this node believes when the swarm's worker access is not `full`.
+//!
+//! A demoted manager keeps its old certificate until it expires, so the role in a
+//! certificate is not enough: the sender must also be a manager today.
+
+use super::*;
+use crate::access::Restrictions;
+
+/// How long a node waits for one of the managers that it knows before it accepts
+/// any manager's certificate, in ms. All may have been replaced while it was off.
+const ORPHANED_MS: u64 = 60_000;
+
+impl Engine {
+    /// Takes the restrictions from the bulletin. Returns whether the access changed.
+    pub(super) fn read_restrictions(&mut self) -> bool {
+        let before = self.restrictions.as_ref().map(|of| of.access);
+        self.restrictions = self.bulletin.as_deref().and_then(Restrictions::decode);
+        self.restrict_gossip();
+        before != self.restrictions.as_ref().map(|of| of.access)
+    }
+
+    /// Has gossip believe only managers about other nodes.
+    pub(super) fn restrict_gossip(&mut self) {
+        let trusted = self
+            .restrictions
+            .as_ref()
+            .map(|_| self.told_managers().cloned().collect());
+        if let Some(gossip) = &mut self.gossip {
+            gossip.trust_only(trusted);
+        }
+    }
+
+    pub(super) fn told_managers(&self) -> impl Iterator<Item = &NodeId> {
+        let managers = self.bulletin.iter().flat_map(|told| &told.managers);
+        managers.map(|manager| &manager.contact.node)
+    }
+
+    /// Returns the managers that this node vouches for in its gossip record.
+    pub(super) fn vouched_managers(&self) -> Vec<NodeId> {
+        match self.restrictions.is_some() && self.manager.is_some() {
+            true => self.told_managers().cloned().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Returns whether a node with a manager's certificate may act as the leader.
+    pub(super) fn obeys(&mut self, now: Millis, from: &NodeId) -> bool {
+        let is_known = self.told_managers().any(|node| node == from)
+            || self
+                .state
+                .node(from)
+                .is_some_and(|node| node.raft_id.is_some());
+        if self.restrictions.is_none() || is_known {
+            self.orphaned_since = None;
+            return true;
+        }
+        // It may have been promoted while this node was away.
+        let vouched = self.told_managers().filter_map(|node| {
+            let gossip = self.gossip.as_ref().filter(|gossip| gossip.is_up(node))?;
+            Some(gossip.record(node)?.managers())
+        });
+        let vouched: Vec<NodeId> = vouched.flatten().collect();
+        if !vouched.is_empty() || self.manager.is_some() {
+            self.orphaned_since = None;
+            return vouched.contains(from);
+        }
+        now.since(*self.orphaned_since.get_or_insert(now)) >= ORPHANED_MS
+    }
+}

@@ -1,0 +1,237 @@
+//! Direct pings beside SWIM's random probes.
+//!
+//! They notice within a fraction of a second that a node's stall is over, and
+//! they check what an untrusted member says about other nodes.
+//!
+//! Invariant: under [`Gossip::trust_only`], only a trusted member or a node's own
+//! silence marks that node down, and only they or the node itself change its
+//! address.
+
+use super::identity::Identity;
+use super::say::Say;
+use super::swim::is_down;
+use super::{Gossip, NODES_MAX, PROBE_MS};
+use crate::model::{Millis, NodeId};
+use crate::stalls::STALL_MS_MAX;
+use crate::wire::Contact;
+use foca::{Member, State};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Between two pings of one node, in ms.
+const PING_MS: u64 = 200;
+/// Nodes that are pinged at the same time.
+const TARGETS_MAX: usize = 128;
+/// The share of those that may be unknown nodes, which a liar can invent.
+const STRANGERS_MAX: usize = 32;
+/// An untrusted member may raise this node's SWIM incarnation up to here. Near
+/// the end of its range the node could not refute a suspicion any more.
+const INCARNATION_MAX: foca::Incarnation = 10_000;
+
+struct Target {
+    contact: Contact,
+    next_at: Millis,
+    until: Millis,
+    /// It is up here, and is declared down unless it answers in time.
+    is_accused: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Pings {
+    targets: BTreeMap<NodeId, Target>,
+    /// When a node's last datagram arrived here.
+    heard_at: BTreeMap<NodeId, Millis>,
+    /// When its last datagram arrived at another member, as that one reports.
+    witnessed_at: BTreeMap<NodeId, Millis>,
+    /// Those times have changed for a node that is down.
+    has_news: bool,
+    /// `None`: every member is trusted.
+    trusted: Option<BTreeSet<NodeId>>,
+}
+
+impl Pings {
+    pub(super) fn due(&self) -> Option<Millis> {
+        let targets = self.targets.values();
+        targets.map(|of| of.next_at.min(of.until)).min()
+    }
+
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.targets.remove(node);
+        self.heard_at.remove(node);
+        self.witnessed_at.remove(node);
+    }
+
+    pub(super) fn cancel(&mut self, node: &NodeId) {
+        self.targets.remove(node);
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.targets.clear();
+    }
+
+    pub(super) fn trusts(&self, node: &NodeId) -> bool {
+        self.trusted.as_ref().is_none_or(|all| all.contains(node))
+    }
+
+    fn start(&mut self, now: Millis, contact: Contact, for_ms: u64, is_accused: bool) {
+        if self.targets.len() < TARGETS_MAX {
+            let entry = self.targets.entry(contact.node.clone());
+            entry.or_insert(Target {
+                contact,
+                next_at: now,
+                until: now.plus(for_ms),
+                is_accused,
+            });
+        }
+    }
+}
+
+impl Gossip {
+    /// Believes only these members about other nodes; `None`: believes all.
+    pub(crate) fn trust_only(&mut self, trusted: Option<BTreeSet<NodeId>>) {
+        self.pings.trusted = trusted;
+    }
+
+    /// Returns the number that a node's process drew at its start.
+    pub(crate) fn life(&self, node: &NodeId) -> u32 {
+        self.swim.known(node).map_or(0, |member| member.id().life)
+    }
+
+    /// Returns the least time from a node's failure until it is down, in ms.
+    pub(crate) fn detection_ms(&self) -> u64 {
+        PROBE_MS + self.swim.suspicion_ms()
+    }
+
+    /// Returns when a node's last datagram arrived here or at a witness.
+    pub(crate) fn last_heard(&self, node: &NodeId) -> Option<Millis> {
+        let both = [&self.pings.heard_at, &self.pings.witnessed_at];
+        both.iter().filter_map(|of| of.get(node).copied()).max()
+    }
+
+    /// Returns whether [`Gossip::last_heard`] has changed for a node that is down.
+    pub(crate) fn take_heard_news(&mut self) -> bool {
+        std::mem::take(&mut self.pings.has_news)
+    }
+
+    /// Follows up on a node that went down: tells the managers when it was last
+    /// heard here, and pings it for as long as a stall can last. Of the workers
+    /// only those do so that it talked to, which keeps the traffic flat.
+    pub(crate) fn watch_for_return(&mut self, now: Millis, node: &NodeId, managers: &[NodeId]) {
+        let ago_ms = self.pings.heard_at.get(node).map(|at| now.since(*at));
+        let ago_ms = ago_ms.filter(|ago_ms| *ago_ms <= STALL_MS_MAX);
+        if let Some(ago_ms) = ago_ms {
+            let said = Say::LastHeard {
+                node: node.clone(),
+                ago_ms,
+            };
+            let up = managers.iter().filter_map(|of| self.active.get(of));
+            let messages = up.map(|to| (to.clone(), said.bytes()));
+            self.out.messages.extend(messages);
+        }
+        let is_concerned =
+            ago_ms.is_some() || managers.contains(&self.me) || managers.contains(node);
+        if let Some(contact) = self.contact(node).filter(|_| is_concerned).cloned() {
+            self.pings.start(now, contact, STALL_MS_MAX, false);
+        }
+    }
+
+    /// Notes a datagram that `from` sent itself.
+    pub(super) fn note_heard(&mut self, now: Millis, from: &NodeId) {
+        let pings = &mut self.pings;
+        if let Some(at) = pings.heard_at.get_mut(from) {
+            *at = now;
+        } else if pings.heard_at.len() < NODES_MAX {
+            pings.heard_at.insert(from.clone(), now);
+        }
+        match self.active.contains_key(from) {
+            true => pings.cancel(from),
+            false => pings.has_news = true,
+        }
+    }
+
+    pub(super) fn note_witness(&mut self, now: Millis, node: NodeId, ago_ms: u64) {
+        if self.contacts.contains_key(&node) {
+            self.pings.has_news = true;
+            let at = self.pings.witnessed_at.entry(node).or_default();
+            *at = Millis(now.0.saturating_sub(ago_ms)).max(*at);
+        }
+    }
+
+    pub(super) fn ping_if_due(&mut self, now: Millis) {
+        let over = self.pings.targets.extract_if(.., |_, of| of.until <= now);
+        for (node, target) in over {
+            // Unsent pings mean that this process stood still.
+            if target.is_accused && target.next_at >= target.until {
+                self.swim.declare_down(now, &node);
+            }
+        }
+        for target in self.pings.targets.values_mut() {
+            if target.next_at <= now {
+                target.next_at = now.plus(PING_MS);
+                self.swim.announce(now, Identity::stranger(&target.contact));
+            }
+        }
+    }
+
+    /// Returns the part of `members` that `from` is believed about, and starts to
+    /// check the rest.
+    pub(super) fn vet(
+        &mut self,
+        now: Millis,
+        from: &NodeId,
+        mut members: Vec<Member<Identity>>,
+    ) -> Vec<Member<Identity>> {
+        if self.pings.trusts(from) {
+            return members;
+        }
+        members.retain(|member| {
+            let node = &member.id().node;
+            if *node == self.me {
+                return self.vet_own(now, member);
+            }
+            if node != from && !self.removed.contains(node) {
+                self.check(now, member);
+            }
+            node == from
+        });
+        members
+    }
+
+    /// The library stops answering probes when it hears that this node is down,
+    /// so this node renews its identity instead of passing that on.
+    fn vet_own(&mut self, now: Millis, member: &Member<Identity>) -> bool {
+        let is_refutable = !is_down(member) && member.incarnation() < INCARNATION_MAX;
+        if !is_refutable && member.state() != State::Alive && member.id() == self.swim.me() {
+            self.renew_soon(now);
+        }
+        is_refutable
+    }
+
+    /// Asks a node itself whether a claim about it is true.
+    fn check(&mut self, now: Millis, claim: &Member<Identity>) {
+        let node = &claim.id().node;
+        let known = self.swim.known(node).map(Member::id);
+        if known.is_some_and(|known| known.replaces(claim.id())) {
+            return;
+        }
+        let is_newer = known.is_none_or(|known| claim.id().replaces(known));
+        let heard_at = self.pings.heard_at.get(node);
+        if heard_at.is_some_and(|at| now.since(*at) < PROBE_MS) {
+            return;
+        }
+        // Never at the claimed address if one is known: the dial would fail.
+        let contact = self.contact(node).cloned();
+        match (claim.state(), contact) {
+            (State::Alive, Some(contact)) if is_newer => {
+                self.pings.start(now, contact, PING_MS, false);
+            }
+            (State::Alive, None) if is_newer && self.pings.targets.len() < STRANGERS_MAX => {
+                self.pings.start(now, claim.id().contact(), PING_MS, false);
+            }
+            (State::Suspect | State::Down, Some(contact)) if self.is_up(node) => {
+                let for_ms = self.swim.suspicion_ms();
+                self.pings.start(now, contact, for_ms, true);
+            }
+            _ => {}
+        }
+    }
+}

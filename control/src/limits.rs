@@ -1,0 +1,146 @@
+//! What a node and a swarm can hold, derived from the nodes' memory.
+//!
+//! Requests are checked against these limits before they are committed. The
+//! planner and the worker apply them again, because a log that an older version
+//! wrote may exceed them. `docs/limits.md` lists them for users.
+
+use crate::model::{Node, NodeDescription, NodeRole};
+use crate::units;
+use postcard::ser_flavors::Flavor;
+use serde::Serialize;
+
+/// The engine label that overrides the memory from which limits are derived. The
+/// agent sets it when its cgroup allows less than the machine has.
+pub const MEMORY_LABEL: &str = "skep.memory";
+
+/// Memory of the smallest task, in bytes: its shim, namespaces and process.
+const TASK_BYTES: u64 = 1536 << 10;
+/// Tasks of one node, whatever its memory: their endpoints fill a gossip record.
+const NODE_TASKS_MAX: u64 = 2_000;
+/// A node keeps about eight copies of a task's spec; they may take a quarter of
+/// its memory.
+const NODE_SPEC_SHARE: u64 = 32;
+/// Specs of the tasks of one node, in bytes: they are sent in one message.
+pub(crate) const NODE_SPEC_BYTES_MAX: u64 = 16 << 20;
+
+/// Manager memory for each task of the swarm, in bytes: four times what a task
+/// takes in the tables, which leaves room for its history and for listing it.
+const MANAGED_TASK_BYTES: u64 = 16 << 10;
+/// Writing a snapshot makes about four copies of all objects; they may take a
+/// quarter of a manager's memory.
+const OBJECT_SHARE: u64 = 16;
+/// The leader may have to send the specs of all placed tasks at once.
+const PLACED_SHARE: u64 = 4;
+
+/// Published ports of one service. Every node opens two sockets for each.
+pub(crate) const PORTS_MAX: usize = 16_384;
+/// The spec of a network, a node or the swarm, in bytes. Every node gets a copy.
+pub(crate) const SMALL_SPEC_BYTES_MAX: u64 = 1 << 20;
+
+/// How many tasks a node can take, and how large their specs may be together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NodeRoom {
+    tasks: u64,
+    spec_bytes: u64,
+}
+
+impl NodeRoom {
+    pub(crate) fn of(node: &NodeDescription) -> Self {
+        let memory = memory_bytes(node);
+        Self {
+            tasks: (memory / TASK_BYTES).min(NODE_TASKS_MAX),
+            spec_bytes: (memory / NODE_SPEC_SHARE).min(NODE_SPEC_BYTES_MAX),
+        }
+    }
+
+    /// Returns this room and a quarter more.
+    pub(crate) fn with_slack(self) -> Self {
+        Self {
+            tasks: self.tasks + self.tasks / 4,
+            spec_bytes: self.spec_bytes + self.spec_bytes / 4,
+        }
+    }
+
+    /// Returns whether so many tasks, with specs of that total weight, fit.
+    pub(crate) fn holds(self, tasks: u64, spec_bytes: u64) -> bool {
+        tasks <= self.tasks && spec_bytes <= self.spec_bytes
+    }
+}
+
+/// What the manager with the least memory can hold.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SwarmRoom {
+    pub(crate) memory_bytes: u64,
+    /// Replicas of all services together.
+    pub(crate) tasks: u64,
+    /// Weight of all services, revisions, networks and labels of files.
+    pub(crate) object_bytes: u64,
+    /// Weight of the specs of all placed tasks.
+    pub(crate) placed_bytes: u64,
+}
+
+impl SwarmRoom {
+    pub(crate) fn of<'a>(managers: impl Iterator<Item = &'a Node>) -> Self {
+        let managers = managers.filter(|node| node.spec.role == NodeRole::Manager);
+        let least = managers.map(|node| memory_bytes(&node.description)).min();
+        let memory_bytes = least.unwrap_or(u64::MAX);
+        Self {
+            memory_bytes,
+            tasks: memory_bytes / MANAGED_TASK_BYTES,
+            object_bytes: memory_bytes / OBJECT_SHARE,
+            placed_bytes: memory_bytes / PLACED_SHARE,
+        }
+    }
+}
+
+/// A node that does not report its memory is not limited by it.
+fn memory_bytes(node: &NodeDescription) -> u64 {
+    let label = node.engine.labels.get(MEMORY_LABEL);
+    let label = label.and_then(|text| units::ram_in_bytes(text).ok());
+    let bytes = u64::try_from(label.unwrap_or(node.resources.memory_bytes));
+    bytes.ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+}
+
+/// Estimates the memory that a value takes, in bytes: its encoded size, and a word
+/// for each field, as an empty string is encoded in one byte.
+pub(crate) fn weight(value: &impl Serialize) -> u64 {
+    postcard::serialize_with_flavor(value, Weight(0)).unwrap_or(u64::MAX)
+}
+
+struct Weight(u64);
+
+impl Flavor for Weight {
+    type Output = u64;
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0 += 8 + bytes.len() as u64;
+        Ok(())
+    }
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.try_extend(&[byte])
+    }
+
+    fn finalize(self) -> postcard::Result<u64> {
+        Ok(self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_label_overrides_a_nodes_memory() {
+        let mut node = NodeDescription::default();
+        node.resources.memory_bytes = 512 << 20;
+        assert!(NodeRoom::of(&node).holds(341, 0) && !NodeRoom::of(&node).holds(342, 0));
+        node.engine.labels.insert(MEMORY_LABEL.into(), "64g".into());
+        assert_eq!(NodeRoom::of(&node).tasks, NODE_TASKS_MAX);
+    }
+
+    #[test]
+    fn many_empty_strings_are_not_free() {
+        assert!(weight(&vec![String::new(); 1_000]) > 16_000);
+    }
+}

@@ -1,0 +1,229 @@
+//! Decides how long a silent node keeps its tasks.
+//!
+//! Gossip declares a node down after about 2.3 s, and routing reacts at once.
+//! Replacing tasks cannot be undone, so it waits until the silence has lasted
+//! longer than a Wi-Fi stall, and longer still on a link that has stalled before.
+//!
+//! Invariant: the deadline of an outage only moves later, and is bounded.
+
+use crate::gossip::PROBE_MS;
+use crate::model::{Millis, NodeId};
+use crate::stalls::{STALL_MS_MAX, Stalls};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+/// Silence that a link without recent stalls may have, in ms: a stall of 4 s and
+/// the ping that ends it. With a probe period and a task's start it is under 6 s.
+const STEADY_SILENCE_MS: u64 = 4_500;
+/// A link with recent stalls may be silent for this multiple of the longest one,
+/// within [`STALLING_SILENCE_MS`].
+const STALL_FACTOR: u64 = 3;
+const STALLING_SILENCE_MS: RangeInclusive<u64> = 10_000..=30_000;
+/// Time for other nodes to report when they last heard the silent one, in ms.
+const WITNESS_MS: u64 = 500;
+/// Extra time for a node that sends datagrams again to rejoin gossip, in ms.
+const REJOIN_MS: u64 = 2_000;
+/// A gap in all incoming datagrams after which this node's own link is taken to
+/// have stalled, in ms. A connected node gets one in every probe period.
+const LOCAL_STALL_MS: u64 = 2_000;
+/// Nodes with a history. Gossip can name nodes that do not exist.
+const NODES_MAX: usize = 16_384;
+
+/// A node that gossip has declared down.
+#[derive(Debug)]
+struct Outage {
+    down_at: Millis,
+    /// The latest time at which the silence can have begun.
+    began: Millis,
+    /// Identifies the node's process.
+    life: u32,
+    /// When this node's own link last recovered during the outage.
+    recovered_at: Option<Millis>,
+}
+
+/// How a node's last outage ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Return {
+    pub(crate) silence_ms: u64,
+    pub(crate) has_restarted: bool,
+    /// The link stalled, and this node's own link did not.
+    pub(crate) is_remote_stall: bool,
+}
+
+/// The current outages, and what earlier ones showed about each link.
+#[derive(Debug, Default)]
+pub(crate) struct Outages {
+    current: BTreeMap<NodeId, Outage>,
+    stalls: BTreeMap<NodeId, Stalls>,
+    /// Of all links together.
+    any_stalls: Stalls,
+    received_at: Option<Millis>,
+    recovered_at: Option<Millis>,
+}
+
+impl Outages {
+    /// Notes a datagram from any node. Returns true if it ends a stall of this
+    /// node's own link, which restarts the deadlines (Lifeguard's local health).
+    pub(crate) fn received(&mut self, now: Millis) -> bool {
+        let Some(before) = self.received_at.replace(now) else {
+            return false;
+        };
+        if !(LOCAL_STALL_MS..=STALL_MS_MAX).contains(&now.since(before)) {
+            return false;
+        }
+        self.recovered_at = Some(now);
+        for outage in self.current.values_mut() {
+            if outage.down_at >= before && outage.recovered_at.is_none() {
+                outage.recovered_at = Some(now);
+            }
+        }
+        true
+    }
+
+    /// Begins an outage that gossip took at least `detection_ms` to notice.
+    pub(crate) fn begin(&mut self, now: Millis, node: &NodeId, life: u32, detection_ms: u64) {
+        if self.current.len() >= NODES_MAX {
+            self.current.pop_first();
+        }
+        let began = Millis(now.0.saturating_sub(detection_ms));
+        let outage = Outage {
+            down_at: now,
+            began,
+            life,
+            recovered_at: self.recovered_at.filter(|at| *at > began),
+        };
+        self.current.insert(node.clone(), outage);
+    }
+
+    /// Ends the outage of a node that is up again.
+    pub(crate) fn end(&mut self, now: Millis, node: &NodeId, life: u32) -> Option<Return> {
+        let outage = self.current.remove(node)?;
+        let (silence_ms, has_restarted) = (now.since(outage.began), life != outage.life);
+        let is_stall = !has_restarted && self.any_stalls.record(now, silence_ms);
+        if is_stall {
+            if self.stalls.len() >= NODES_MAX {
+                self.stalls.pop_first();
+            }
+            let stalls = self.stalls.entry(node.clone()).or_default();
+            stalls.record(now, silence_ms);
+        }
+        Some(Return {
+            silence_ms,
+            has_restarted,
+            is_remote_stall: is_stall && outage.recovered_at.is_none(),
+        })
+    }
+
+    pub(crate) fn forget(&mut self, node: &NodeId) {
+        self.current.remove(node);
+        self.stalls.remove(node);
+    }
+
+    /// Returns for how long a node has been silent, at least.
+    pub(crate) fn silence_ms(&self, now: Millis, node: &NodeId) -> Option<u64> {
+        Some(now.since(self.current.get(node)?.began))
+    }
+
+    /// Returns whether any link has stalled recently.
+    pub(crate) fn has_stalls(&self, now: Millis) -> bool {
+        self.any_stalls.longest_ms(now).is_some()
+    }
+
+    /// Returns the nodes that keep their tasks for now, and until when.
+    /// `last_heard` gives the time of a node's last datagram to any member.
+    pub(crate) fn deadlines(
+        &self,
+        now: Millis,
+        last_heard: impl Fn(&NodeId) -> Option<Millis>,
+    ) -> Vec<(NodeId, Millis)> {
+        let is_recent = |of: &&Outage| now.since(of.down_at) <= STALL_MS_MAX;
+        let is_single = self.current.values().filter(is_recent).count() == 1;
+        let all = self.current.iter().map(|(node, outage)| {
+            let stalls = self.stalls.get(node);
+            let longest = stalls.and_then(|stalls| stalls.longest_ms(outage.down_at));
+            (node, outage.deadline(longest, last_heard(node), is_single))
+        });
+        let future = all.filter(|(_, until)| *until > now);
+        future.map(|(node, until)| (node.clone(), until)).collect()
+    }
+}
+
+impl Outage {
+    /// `is_single`: no other node is silent, so every witness can report.
+    fn deadline(&self, stall_ms: Option<u64>, heard: Option<Millis>, is_single: bool) -> Millis {
+        let (least, most) = STALLING_SILENCE_MS.into_inner();
+        let allowed = stall_ms.map_or(STEADY_SILENCE_MS, |longest| {
+            (STALL_FACTOR * longest).clamp(least, most)
+        });
+        let began = match (self.recovered_at, heard) {
+            (Some(recovered_at), _) => recovered_at,
+            // The first failed probe can come seconds late, as targets are random.
+            // The node's own probes are regular, so the last one dates the silence.
+            (None, Some(heard)) if is_single => self.began.min(heard.plus(PROBE_MS)),
+            (None, _) => self.began,
+        };
+        let deadline = began.plus(allowed).max(self.down_at.plus(WITNESS_MS));
+        match heard.is_some_and(|heard| heard > self.down_at) {
+            true => deadline.plus(REJOIN_MS),
+            false => deadline,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DETECTION_MS: u64 = 2_250;
+
+    fn deadline(outages: &Outages, now: u64, node: &str, heard: u64) -> Option<u64> {
+        let all = outages.deadlines(Millis(now), |_| Some(Millis(heard)));
+        let found = all.into_iter().find(|(of, _)| of.as_str() == node);
+        found.map(|(_, until)| until.0)
+    }
+
+    #[test]
+    fn a_late_detection_does_not_delay_the_deadline() {
+        let mut outages = Outages::default();
+        outages.begin(Millis(14_000), &"a".into(), 1, DETECTION_MS);
+        assert_eq!(deadline(&outages, 14_000, "a", 10_000), Some(15_250));
+        // The second silent node may have been the last to hear the first.
+        outages.begin(Millis(14_100), &"b".into(), 1, DETECTION_MS);
+        assert_eq!(deadline(&outages, 14_100, "a", 10_000), Some(16_250));
+    }
+
+    #[test]
+    fn a_stall_extends_the_next_deadline_and_a_restart_does_not() {
+        for (life, wanted) in [(1, 112_000), (2, 104_500)] {
+            let (mut outages, node) = (Outages::default(), NodeId::from("a"));
+            outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
+            let back = outages.end(Millis(14_000), &node, life).unwrap();
+            assert_eq!((back.silence_ms, back.is_remote_stall), (4_000, life == 1));
+            outages.begin(Millis(102_250), &node, life, DETECTION_MS);
+            assert_eq!(deadline(&outages, 102_250, "a", 100_000), Some(wanted));
+        }
+    }
+
+    #[test]
+    fn a_stall_of_the_own_link_is_not_held_against_others() {
+        let (mut outages, node) = (Outages::default(), NodeId::from("a"));
+        assert!(!outages.received(Millis(10_000)));
+        outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
+        assert!(outages.received(Millis(14_000)));
+        assert_eq!(deadline(&outages, 14_000, "a", 10_000), Some(18_500));
+        assert!(
+            !outages
+                .end(Millis(14_100), &node, 1)
+                .unwrap()
+                .is_remote_stall
+        );
+    }
+
+    #[test]
+    fn a_node_that_is_heard_but_never_rejoins_still_times_out() {
+        let mut outages = Outages::default();
+        outages.begin(Millis(12_250), &"a".into(), 1, DETECTION_MS);
+        assert_eq!(deadline(&outages, 16_000, "a", 16_000), Some(16_500));
+        assert_eq!(deadline(&outages, 17_000, "a", 17_000), None);
+    }
+}

@@ -1,0 +1,121 @@
+//! Finds taken and free published ports, in time linear in the number of ports.
+
+use super::*;
+
+/// The ports that other services publish.
+pub(super) struct OtherPorts<'a> {
+    state: &'a State,
+    own: &'a ServiceId,
+    /// By number, for each service that was looked at.
+    indexed: BTreeMap<&'a ServiceId, BTreeMap<u32, Vec<&'a PortConfig>>>,
+}
+
+impl<'a> OtherPorts<'a> {
+    pub(super) fn new(state: &'a State, own: &'a ServiceId) -> Self {
+        let indexed = BTreeMap::new();
+        Self {
+            state,
+            own,
+            indexed,
+        }
+    }
+
+    /// Returns the ports with that number, and their services.
+    pub(super) fn at(&mut self, number: u32) -> Vec<(&'a PortConfig, &'a Service)> {
+        let mut found = Vec::new();
+        for service in self
+            .state
+            .publishers(number)
+            .filter(|of| of.id != *self.own)
+        {
+            let ports = self.indexed.entry(&service.id).or_insert_with(|| {
+                let mut ports: BTreeMap<u32, Vec<&PortConfig>> = BTreeMap::new();
+                for port in &service.ports {
+                    ports.entry(port.published_port).or_default().push(port);
+                }
+                ports
+            });
+            found.extend(
+                ports
+                    .get(&number)
+                    .into_iter()
+                    .flatten()
+                    .map(|port| (*port, service)),
+            );
+        }
+        found
+    }
+}
+
+/// Chooses the published ports that a spec leaves open.
+pub(super) struct FreePorts<'a> {
+    others: OtherPorts<'a>,
+    /// Number and protocol of the service's own ports.
+    own: BTreeSet<(u32, String)>,
+    /// What was chosen before, by target port and protocol.
+    kept: BTreeMap<(u32, String), u32>,
+    /// Ports on which a process of some node listens.
+    busy: BTreeSet<(u32, String)>,
+    /// How many candidates have been tried, by protocol.
+    tried: BTreeMap<String, usize>,
+}
+
+impl<'a> FreePorts<'a> {
+    pub(super) fn new(
+        others: OtherPorts<'a>,
+        wanted: &[PortConfig],
+        before: &[PortConfig],
+        nodes: &[(&str, Vec<Listener>)],
+    ) -> Self {
+        let key = |number: u32, port: &PortConfig| (number, port.protocol().to_owned());
+        let chosen = before
+            .iter()
+            .rev()
+            .filter(|of| DYNAMIC_PORTS.contains(&of.published_port));
+        let listeners = nodes.iter().flat_map(|(_, listeners)| listeners);
+        Self {
+            others,
+            own: wanted.iter().map(|of| key(of.published_port, of)).collect(),
+            kept: chosen
+                .map(|of| (key(of.target_port, of), of.published_port))
+                .collect(),
+            busy: listeners
+                .map(|of| (of.port.into(), of.protocol.clone()))
+                .collect(),
+            tried: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the port that it had, else one that no process has, else any: a
+    /// single node may report that its processes have them all.
+    pub(super) fn choose(&mut self, port: &PortConfig) -> Result<u32, Refusal> {
+        let protocol = port.protocol().to_owned();
+        let kept = self
+            .kept
+            .get(&(port.target_port, protocol.clone()))
+            .copied();
+        if let Some(number) = kept.filter(|number| self.take(*number, &protocol)) {
+            return Ok(number);
+        }
+        let candidates = DYNAMIC_PORTS.map(|number| (number, true));
+        let candidates = candidates.chain(DYNAMIC_PORTS.map(|number| (number, false)));
+        let tried = self.tried.get(&protocol).copied().unwrap_or(0);
+        for (index, (number, avoids_busy)) in candidates.enumerate().skip(tried) {
+            let is_avoided = avoids_busy && self.busy.contains(&(number, protocol.clone()));
+            if !is_avoided && self.take(number, &protocol) {
+                self.tried.insert(protocol, index + 1);
+                return Ok(number);
+            }
+        }
+        Err(Refusal::invalid(
+            "no published port is free between 30000 and 32767",
+        ))
+    }
+
+    /// Takes a port if it is free.
+    fn take(&mut self, number: u32, protocol: &str) -> bool {
+        let others = self.others.at(number);
+        others.iter().all(|(port, _)| port.protocol() != protocol)
+            && self.own.insert((number, protocol.to_owned()))
+    }
+}

@@ -1,0 +1,96 @@
+//! Translates the wall times in a node's reports to the leader's clock.
+//!
+//! A board without an RTC or NTP can be hours behind, and `service ps` would show
+//! a new task as hours old. These times are only for people to read.
+
+use crate::model::*;
+
+/// A smaller difference between two clocks is left as it is, in nanoseconds.
+const TOLERATED_NANOS: i64 = 30 * SECOND;
+const NANOS_PER_MS: i64 = SECOND / 1_000;
+
+/// By how much a node's clock is behind the leader's, in nanoseconds.
+#[derive(Debug, Default)]
+pub(crate) struct Skew(i64);
+
+impl Skew {
+    /// Corrects the times in `seen`. `known` is the previous report of the same task.
+    /// With the leader's `clocks`, the skew is measured again first.
+    pub(crate) fn correct(
+        &mut self,
+        seen: &mut Seen,
+        known: Option<&Seen>,
+        clocks: Option<(Millis, WallTime)>,
+    ) {
+        if let Some((now, wall)) = clocks {
+            self.measure(now, wall, seen, known);
+        }
+        self.apply(seen, known);
+    }
+
+    /// Measures it by an attempt that has just started or ended, as that has a time on
+    /// both of its node's clocks. `seen` has monotonic times of the leader already.
+    fn measure(&mut self, now: Millis, wall: WallTime, seen: &Seen, known: Option<&Seen>) {
+        for attempt in &seen.attempts {
+            let at = attempt.ended.or(attempt.running_since);
+            let is_new = same_state(known, attempt).is_none();
+            let Some(at) = at.filter(|at| is_new && *at != Millis(0)) else {
+                continue;
+            };
+            let age_ms = i64::try_from(now.since(at)).unwrap_or(0);
+            let then = wall.0.saturating_sub(age_ms.saturating_mul(NANOS_PER_MS));
+            let skew = then.saturating_sub(attempt.status.timestamp.0);
+            self.0 = if skew.saturating_abs() > TOLERATED_NANOS {
+                skew
+            } else {
+                0
+            };
+        }
+    }
+
+    /// Corrects the times of new states, and keeps those of states in `known`.
+    fn apply(&self, seen: &mut Seen, known: Option<&Seen>) {
+        for attempt in &mut seen.attempts {
+            let shift = |time: WallTime| WallTime(time.0.saturating_add(self.0));
+            (attempt.created_at, attempt.status.timestamp) = match same_state(known, attempt) {
+                Some(same) => (same.created_at, same.status.timestamp),
+                None => (shift(attempt.created_at), shift(attempt.status.timestamp)),
+            };
+        }
+    }
+}
+
+fn same_state<'a>(known: Option<&'a Seen>, attempt: &Attempt) -> Option<&'a Attempt> {
+    let is_same =
+        |of: &&Attempt| of.number == attempt.number && of.status.state == attempt.status.state;
+    known?.attempts.iter().find(is_same)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_on_a_slow_clock_is_as_old_as_it_is() {
+        let (theirs, ours) = (WallTime(1_000 * SECOND), WallTime(4_000 * SECOND));
+        let mut attempt = Attempt {
+            created_at: theirs,
+            running_since: Some(Millis(8_000)),
+            ..Attempt::default()
+        };
+        (attempt.status.state, attempt.status.timestamp) = (TaskState::Running, theirs);
+        let reported = Seen {
+            attempts: vec![attempt],
+            ..Seen::default()
+        };
+        let (mut skew, mut seen) = (Skew::default(), reported.clone());
+        skew.measure(Millis(10_000), ours, &seen, None);
+        skew.apply(&mut seen, None);
+        assert_eq!(seen.attempts[0].status.timestamp, WallTime(3_998 * SECOND));
+
+        // The node's clock is set, and it reports the same attempt again.
+        let mut again = reported;
+        Skew(0).apply(&mut again, Some(&seen));
+        assert_eq!(again, seen);
+    }
+}

@@ -1,0 +1,76 @@
+//! Running totals over the tables, so that checking a limit or a port costs the
+//! same however many services there are.
+
+use super::*;
+use crate::limits::weight;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    replicas: u64,
+    object_bytes: u64,
+    /// The services that publish each port number.
+    publishers: BTreeSet<(u32, ServiceId)>,
+    /// The services that ask for a fixed address.
+    with_fixed_address: BTreeSet<ServiceId>,
+}
+
+impl Totals {
+    pub(super) fn add_service(&mut self, service: &Service) {
+        self.replicas = self.replicas.wrapping_add(service.spec.mode.slots());
+        self.add(spec_weight(service));
+        let ports = service.ports.iter();
+        let ports = ports.map(|port| (port.published_port, service.id.clone()));
+        self.publishers.extend(ports);
+        let mut networks = service.spec.task_template.networks.iter();
+        if networks.any(|of| of.driver_opts.contains_key(ADDRESS_OPTION)) {
+            self.with_fixed_address.insert(service.id.clone());
+        }
+    }
+
+    pub(super) fn remove_service(&mut self, service: &Service) {
+        self.replicas = self.replicas.wrapping_sub(service.spec.mode.slots());
+        self.remove(spec_weight(service));
+        for port in &service.ports {
+            self.publishers
+                .remove(&(port.published_port, service.id.clone()));
+        }
+        self.with_fixed_address.remove(&service.id);
+    }
+
+    pub(super) fn add(&mut self, bytes: u64) {
+        self.object_bytes += bytes;
+    }
+
+    pub(super) fn remove(&mut self, bytes: u64) {
+        self.object_bytes -= bytes;
+    }
+}
+
+/// Leaves out the status, which changes in place.
+fn spec_weight(service: &Service) -> u64 {
+    weight(&(&service.spec, &service.previous_spec))
+}
+
+impl State {
+    /// Returns the replicas of all services together.
+    pub(crate) fn total_replicas(&self) -> u64 {
+        self.totals.replicas
+    }
+
+    /// Returns the weight of all services, revisions, networks and labels of files.
+    pub(crate) fn object_bytes(&self) -> u64 {
+        self.totals.object_bytes
+    }
+
+    /// Returns the services that publish a port number, with any protocol.
+    pub(crate) fn publishers(&self, port: u32) -> impl Iterator<Item = &Service> {
+        let from = self.totals.publishers.range((port, ServiceId::default())..);
+        let ids = from.take_while(move |(number, _)| *number == port);
+        ids.filter_map(|(_, id)| self.services.get(id))
+    }
+
+    pub(crate) fn services_with_fixed_address(&self) -> impl Iterator<Item = &Service> {
+        let ids = self.totals.with_fixed_address.iter();
+        ids.filter_map(|id| self.services.get(id))
+    }
+}
