@@ -205,6 +205,16 @@ pub(crate) fn failure(action: &str, path: &Path, error: &io::Error) -> Error {
     Error::internal(format!("{action} {}: {reason}", path.display()))
 }
 
+/// Returns whether the file system of a directory refuses all writes.
+///
+/// After an error, ext4 does so while its mount flags still say `rw`. Removing an
+/// attribute that does not exist shows that, and writes no data.
+pub(crate) fn is_read_only(directory: &Path) -> bool {
+    use rustix::io::Errno;
+    let removed = rustix::fs::removexattr(directory, "user.skep.probe");
+    matches!(removed, Err(Errno::ROFS | Errno::IO))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

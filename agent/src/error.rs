@@ -3,6 +3,10 @@
 
 use std::fmt;
 
+/// Starts the warning in `info` about a disk that cannot be written. `doctor` reports
+/// that warning as a problem.
+pub(crate) const DISK_WARNING: &str = "WARNING: disk: ";
+
 /// What went wrong, in the API's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {

@@ -7,13 +7,18 @@
 mod api;
 mod backend;
 mod cli;
+mod clock;
 mod daemon;
 mod disk;
 mod error;
 mod executor;
 mod identity;
+mod kernel;
 mod logs;
+mod lookup;
+mod mdns;
 mod metrics;
+mod mounted;
 mod network;
 mod oci;
 
@@ -24,6 +29,7 @@ mod threads;
 mod tls;
 mod transport;
 mod volumes;
+mod wifi;
 
 /// What this program calls itself.
 const VERSION: &str = match cfg!(feature = "next") {
@@ -57,6 +63,7 @@ fn role(called_as: Option<&OsStr>, first: Option<&OsStr>) -> Role {
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let first = args.get(1).map(OsString::as_os_str);
+    skep_images::registry::resolve_with(lookup::host);
     match role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
         Role::Shim => shim::main(&args),

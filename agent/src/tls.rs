@@ -203,7 +203,7 @@ pub(crate) fn dial(
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
     let tls = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
     let mut tls = Connection::Client(tls);
-    let mut outer = TcpStream::connect(address)?;
+    let mut outer = TcpStream::connect(&*crate::lookup::address(address)?)?;
     outer.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     while tls.is_handshaking() {
         tls.complete_io(&mut outer)?;

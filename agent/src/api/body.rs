@@ -7,6 +7,7 @@
 
 use hyper::body::{Body as _, Buf as _, Bytes, Frame, Incoming};
 use smol::future::FutureExt as _;
+use smol::lock::{Semaphore, SemaphoreGuard};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -23,7 +24,10 @@ pub(super) fn move_on(from: &mut Bytes, to: &mut [u8]) -> usize {
     count
 }
 
-pub(super) struct RequestBody(Source);
+/// Requests with a large body in memory that are handled at the same time.
+static LARGE_REQUESTS: Semaphore = Semaphore::new(4);
+
+pub(super) struct RequestBody(Source, Option<SemaphoreGuard<'static>>);
 
 enum Source {
     Coming(Incoming),
@@ -36,17 +40,25 @@ enum Source {
 
 impl RequestBody {
     pub(super) fn new(body: Incoming) -> Self {
-        Self(Source::Coming(body))
+        Self(Source::Coming(body), None)
     }
 
     /// The body of another node's answer, which ends when nobody reads it.
     pub(super) fn cut(body: Incoming) -> Self {
-        Self(Source::Answer(body))
+        Self(Source::Answer(body), None)
     }
 
     /// A body that was read already.
     pub(super) fn read(bytes: Bytes) -> Self {
-        Self(Source::Here(bytes))
+        Self(Source::Here(bytes), None)
+    }
+
+    /// Waits until few other large bodies are in memory. The turn lasts until this
+    /// body is dropped, which is when its request is answered.
+    pub(super) async fn take_turn(&mut self) {
+        if self.1.is_none() && matches!(self.0, Source::Coming(_)) {
+            self.1 = Some(LARGE_REQUESTS.acquire().await);
+        }
     }
 
     /// There is nothing, or nothing more.

@@ -26,6 +26,13 @@ use std::time::Duration;
 
 /// A JSON body: the largest is a config of 1000 KiB in base64 (1.4 MB).
 pub(super) const JSON_BYTES_MAX: usize = 4 << 20;
+/// A body of more bytes waits for its turn: see [`RequestBody::take_turn`].
+const LARGE_BODY_BYTES: usize = 128 << 10;
+/// Values in a JSON body. Each takes some 64 bytes once it is parsed, however short
+/// its text is.
+const JSON_VALUES_MAX: usize = 1_000_000;
+/// An object counts as so many values, for its map allocates room for eleven.
+const VALUES_PER_OBJECT: usize = 10;
 /// A body that is kept in memory must be here by then; a client that sends it
 /// byte by byte is cut off.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,6 +48,8 @@ pub(super) enum Origin {
     /// Another node, for its own client: never passed on a second time, so
     /// that nodes that believe different things send nothing in circles.
     Peer,
+    /// The same, but one that may only read, and sees no secrets.
+    Reader,
     /// The same, but one that may only ask what its own containers need.
     Limited,
 }
@@ -49,6 +58,11 @@ impl Origin {
     /// Another node.
     pub(super) fn is_node(self) -> bool {
         self != Self::Client
+    }
+
+    /// Returns whether it may see tokens, secrets and environments.
+    pub(super) fn is_trusted(self) -> bool {
+        matches!(self, Self::Client | Self::Peer)
     }
 }
 
@@ -79,6 +93,18 @@ impl Asked {
             registry_auth: self.head.headers.get(REGISTRY_AUTH).cloned(),
             body: self.body,
             upgrade: self.upgrade,
+        }
+    }
+
+    /// Returns a copy with a body that was read already, for one try of a handler.
+    pub(super) fn with_body(&self, body: Bytes) -> Self {
+        Self {
+            origin: self.origin,
+            version: self.version,
+            params: self.params.clone(),
+            head: self.head.clone(),
+            body: RequestBody::read(body),
+            upgrade: None,
         }
     }
 
@@ -179,6 +205,9 @@ async fn collect(body: &mut RequestBody, limit: usize) -> Result<Vec<u8>> {
                 "request body is larger than {limit} bytes"
             )));
         }
+        if all.len() + piece.len() > LARGE_BODY_BYTES {
+            body.take_turn().await;
+        }
         all.extend_from_slice(&piece);
     }
     Ok(all)
@@ -195,10 +224,33 @@ pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
             "invalid JSON: got EOF while reading request body",
         ));
     }
+    if count_values(bytes) > JSON_VALUES_MAX {
+        return Err(Error::invalid(format!(
+            "the limit \"values in a request\" is {JSON_VALUES_MAX}, with an object counted as {VALUES_PER_OBJECT}: send fewer"
+        )));
+    }
     let mut value: Value =
         serde_json::from_slice(bytes).map_err(|e| Error::invalid(format!("invalid JSON: {e}")))?;
     as_go_reads(&mut value);
     from_value(value)
+}
+
+/// Counts the values of a JSON text without parsing it.
+fn count_values(json: &[u8]) -> usize {
+    let (mut count, mut is_in_string, mut is_escaped) = (1, false, false);
+    for byte in json {
+        match (is_in_string, byte) {
+            (true, _) if is_escaped => is_escaped = false,
+            (true, b'\\') => is_escaped = true,
+            (_, b'"') => is_in_string = !is_in_string,
+            (false, b'{') => count += VALUES_PER_OBJECT,
+            // An array allocates room for four values.
+            (false, b'[') => count += 2,
+            (false, b',') => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// A part of a body; its nulls are stripped already.

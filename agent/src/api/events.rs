@@ -69,7 +69,11 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     let wants_swarm = filters.any("scope", |wanted| wanted == "swarm");
     // Another node asks what this one's own client cannot: the swarm's only.
     let only_swarm = call.origin.is_node();
+    let is_trusted = call.origin.is_trusted();
     let own = all
+        .filter(move |event| {
+            is_trusted || !matches!(event.kind, EventKind::Secret | EventKind::Config)
+        })
         .filter(move |event| (event.swarm || !only_swarm) && is_wanted(&filters, event))
         .map(|event| Ok(reply::line(&event_json(&event))));
     let swarm = call.node.facts().await.swarm;

@@ -18,6 +18,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use skep_control::engine::{Answer, Request};
 use skep_control::model::{EndpointSettings, Network, NetworkId, NetworkSpec};
+use std::collections::BTreeMap;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// The swarm's networks, among nodes.
@@ -53,12 +54,12 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 /// All networks that a user of this node may name.
 pub(super) async fn all<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
     let mut networks = node.networks().await;
+    let places = networks.iter().enumerate();
+    let places: BTreeMap<NetworkId, usize> =
+        places.map(|(at, of)| (of.network.id.clone(), at)).collect();
     for swarm in of_swarm(node).await {
         // One that is in use here has its containers in the node's own record.
-        match networks
-            .iter_mut()
-            .find(|local| local.network.id == swarm.id)
-        {
+        match places.get(&swarm.id).and_then(|at| networks.get_mut(*at)) {
             Some(local) => local.network = swarm,
             None => {
                 networks.push(NetworkSnapshot {

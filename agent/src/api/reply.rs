@@ -79,6 +79,42 @@ pub(super) fn json(value: &impl Serialize) -> Reply {
     json_with(StatusCode::OK, value)
 }
 
+/// 200 with a JSON array. A long one is made piece by piece as the client reads it.
+pub(super) fn json_list<I>(items: I) -> Reply
+where
+    I: Iterator<Item = Value> + Send + 'static,
+{
+    const PIECE_BYTES: usize = 64 << 10;
+    let (mut items, mut separator, mut is_done) = (items, "", false);
+    let pieces = std::iter::from_fn(move || {
+        let mut piece = if separator.is_empty() {
+            b"[".to_vec()
+        } else {
+            Vec::new()
+        };
+        while !is_done && piece.len() < PIECE_BYTES {
+            match items.next() {
+                Some(item) => piece.extend(format!("{separator}{item}").as_bytes()),
+                None => {
+                    piece.extend(b"]\n");
+                    is_done = true;
+                }
+            }
+            separator = ",";
+        }
+        Some(piece).filter(|piece| !piece.is_empty())
+    });
+    let mut pieces = pieces.peekable();
+    let first = pieces.next().unwrap_or_default();
+    match pieces.peek() {
+        None => whole(StatusCode::OK, JSON, first),
+        Some(_) => flowing(
+            JSON,
+            smol::stream::iter(std::iter::once(first).chain(pieces).map(Ok)),
+        ),
+    }
+}
+
 /// 201 with a value.
 pub(super) fn created(value: &impl Serialize) -> Reply {
     json_with(StatusCode::CREATED, value)

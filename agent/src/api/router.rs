@@ -48,6 +48,7 @@ pub(super) struct Router<B> {
 
 struct Route<B> {
     method: Method,
+    pattern: &'static str,
     parts: Vec<Part>,
     place: Place,
     handler: Handler<B>,
@@ -56,6 +57,7 @@ struct Route<B> {
 /// Who answers a request.
 pub(super) struct Found<B> {
     pub(super) handler: Handler<B>,
+    pub(super) pattern: &'static str,
     pub(super) params: Params,
     pub(super) place: Place,
 }
@@ -114,6 +116,7 @@ impl<B> Router<B> {
         let handler: Handler<B> = Arc::new(move |call| Box::pin(handler(call)));
         self.routes.push(Route {
             method,
+            pattern,
             parts: parts(pattern),
             place: self.place,
             handler,
@@ -141,6 +144,7 @@ impl<B> Router<B> {
             })
             .map(|(route, params)| Found {
                 handler: route.handler.clone(),
+                pattern: route.pattern,
                 params,
                 place: route.place,
             })

@@ -4,6 +4,7 @@
 //! that changes something runs to its end even when its client goes away; a
 //! body that flows ends when its client goes away. Knows nothing of resources.
 
+use super::admission::{CONNECTIONS_MAX, FAR_CONNECTIONS_MAX, Overflow, Places};
 use super::body::RequestBody;
 use super::call::{Asked, Origin};
 use super::escape::Escaped;
@@ -22,10 +23,10 @@ use hyper::http::Extensions;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use rustix::fs::{CWD, Gid, Mode, chmod, chownat};
+use skep_control::model::WorkerAccess;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};
-use smol::lock::Semaphore;
 use smol::net::unix::{UnixListener, UnixStream};
 use smol_hyper::rt::{FuturesIo, SmolTimer};
 use std::convert::Infallible;
@@ -34,12 +35,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Connections at a time; each costs one descriptor and about 30 KiB, and a
-/// client that waits, watches or is attached holds one. More wait in the
-/// kernel's queue.
-const CONNECTIONS_MAX: usize = 512;
-/// The same by TCP, where each costs a thread, too.
-const FAR_CONNECTIONS_MAX: usize = 64;
 /// Docker's port for an encrypted API.
 const TLS_PORT: u16 = 2376;
 /// From a connection's last answer, or its begin, to the end of the next
@@ -119,7 +114,7 @@ impl Server {
             router: super::router(),
             execs: Execs::default(),
         });
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let places = Places::new(CONNECTIONS_MAX);
         let (closing, closed) = smol::channel::bounded::<()>(1);
         let mut accepting: Vec<_> = self
             .sockets
@@ -128,7 +123,7 @@ impl Server {
                 // Strangers may knock at TCP: no client here waits for their places.
                 let places = match socket.listener {
                     Listener::Unix(..) => places.clone(),
-                    Listener::Tls(_) => Arc::new(Semaphore::new(FAR_CONNECTIONS_MAX)),
+                    Listener::Tls(_) => Places::new(FAR_CONNECTIONS_MAX),
                 };
                 crate::threads::spawn(accept(socket, app.clone(), places, closed.clone()))
             })
@@ -233,14 +228,14 @@ fn group_id(name: &str) -> Option<Gid> {
 async fn accept<B: Backend>(
     socket: Socket,
     app: Arc<App<B>>,
-    places: Arc<Semaphore>,
+    places: Places,
     closed: Receiver<()>,
 ) {
     let mut is_told = false;
     loop {
         let next = async {
-            let place = places.acquire_arc().await;
-            Some((socket.listener.accept().await, place))
+            let accepted = socket.listener.accept().await;
+            Some((accepted, places.take().await))
         };
         let end = async {
             let _ = closed.recv().await;
@@ -253,6 +248,7 @@ async fn accept<B: Backend>(
                 let gone = gone(stream.clone());
                 let mut about = Extensions::new();
                 about.insert(stream.clone());
+                place.mark(&mut about);
                 let (app, closed) = (app.clone(), closed.clone());
                 let connection = connection(stream, Origin::Client, about, app, closed);
                 crate::threads::spawn(async move {
@@ -278,11 +274,11 @@ async fn accept<B: Backend>(
 /// Serves what other nodes ask. They have places of their own: nodes that wait
 /// for each other must not be kept waiting by clients.
 async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: Receiver<()>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let places = Places::new(CONNECTIONS_MAX);
     loop {
         let next = async {
-            let place = places.acquire_arc().await;
-            peers.recv().await.ok().map(|peer| (peer, place))
+            let peer = peers.recv().await.ok()?;
+            Some((peer, places.take().await))
         };
         let end = async {
             let _ = closed.recv().await;
@@ -291,13 +287,15 @@ async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: 
         let Some((peer, place)) = next.or(end).await else {
             break;
         };
-        let origin = match peer.is_limited {
-            true => Origin::Limited,
-            false => Origin::Peer,
+        let origin = match peer.access {
+            WorkerAccess::None => Origin::Limited,
+            WorkerAccess::Read => Origin::Reader,
+            WorkerAccess::Full => Origin::Peer,
         };
         let (app, closed) = (app.clone(), closed.clone());
         let mut about = Extensions::new();
         about.insert(peer.node);
+        place.mark(&mut about);
         let connection = connection(peer.stream, origin, about, app, closed);
         crate::threads::spawn(async move {
             connection.await;
@@ -317,6 +315,7 @@ async fn connection<B: Backend, S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let is_overflow = about.get::<Overflow>().is_some();
     let service = service_fn(move |mut request: Request<Incoming>| {
         let app = app.clone();
         request.extensions_mut().extend(about.clone());
@@ -325,7 +324,13 @@ async fn connection<B: Backend, S>(
     let mut connection = std::pin::pin!(
         http1::Builder::new()
             .timer(SmolTimer::new())
-            .header_read_timeout(HEAD_TIMEOUT)
+            .header_read_timeout(if is_overflow {
+                Overflow::HEAD_TIMEOUT
+            } else {
+                HEAD_TIMEOUT
+            })
+            // Another node sends a ping and one request.
+            .keep_alive(!is_overflow || origin.is_node())
             .max_buf_size(HEAD_BYTES_MAX)
             // Whether a client has gone is seen at its socket.
             .half_close(origin == Origin::Client)
@@ -382,6 +387,9 @@ async fn dispatch<B: Backend>(
         return Err(Error::not_found("page not found"));
     };
     let version = checked_version(version)?;
+    if let Some(overflow) = request.extensions().get::<Overflow>() {
+        overflow.check(found.pattern)?;
+    }
     let upgrade = request
         .headers()
         .contains_key(UPGRADE)

@@ -81,7 +81,11 @@ async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn info<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let facts = call.node.facts().await;
+    let mut facts = call.node.facts().await;
+    let disk = call.node.disk_trouble().await;
+    facts
+        .warnings
+        .extend(disk.map(|text| format!("{}{text}", crate::error::DISK_WARNING)));
     let mut counts = Counts::default();
     for container in call.node.containers(false).await {
         counts.all += 1;

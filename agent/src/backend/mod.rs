@@ -103,6 +103,10 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     /// Where requests about the swarm are to be answered. Only what this node
     /// believes now: `Here` is confirmed by [`Backend::barrier`].
     fn leader(&self) -> later!(Leadership);
+    /// How long a request should wait for a leader.
+    fn leader_wait(&self) -> later!(std::time::Duration);
+    /// Why the data directory cannot be written, if it cannot.
+    fn disk_trouble(&self) -> later!(Option<String>);
     /// Opens a byte stream to another node's API: HTTP/1.1, as on its socket.
     /// `Kind::Unavailable` when it is not reached within a few seconds. The
     /// other end never passes on what comes this way.

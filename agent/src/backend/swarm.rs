@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use skep_control::engine::Contact;
 use skep_control::model::NodeId;
+use skep_control::model::WorkerAccess;
 use smol::io::{AsyncRead, AsyncWrite};
 
 /// Who answers for the swarm, as this node believes.
@@ -27,8 +28,8 @@ pub(crate) struct PeerStream {
     /// As its certificate proves.
     pub(crate) node: NodeId,
     pub(crate) stream: Box<dyn Duplex>,
-    /// It may only ask what its own containers need.
-    pub(crate) is_limited: bool,
+    /// What it may ask.
+    pub(crate) access: WorkerAccess,
 }
 
 /// Such streams as they come.

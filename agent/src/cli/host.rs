@@ -117,9 +117,8 @@ impl Host {
     pub(super) fn connect(&self) -> std::io::Result<UnixStream> {
         match self {
             Self::Unix(path) => UnixStream::connect(path),
-            Self::Tcp(address) => {
-                TcpStream::connect(address).map(|s| UnixStream::from(OwnedFd::from(s)))
-            }
+            Self::Tcp(address) => TcpStream::connect(&*crate::lookup::address(address)?)
+                .map(|s| UnixStream::from(OwnedFd::from(s))),
             Self::Tls(address, files) => {
                 let place = self.to_string();
                 tls::dial(address, files, move |e| {

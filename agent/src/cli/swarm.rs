@@ -1,5 +1,6 @@
 //! The swarm itself: making, joining, leaving, its tokens, keys and CA.
 
+use skep_control::model::{WORKER_ACCESS_LABEL, WorkerAccess};
 use std::io::{self, BufRead, Write};
 
 use serde_json::json;
@@ -18,7 +19,8 @@ const SPEC_FLAGS: &str = "\
 . external-ca external-ca A certificate authority outside (protocol=cfssl,url=…)
 . max-snapshots uint Older Raft logs that each manager keeps, at most 9 (default 0)
 . snapshot-interval uint Log entries between Raft snapshots (default 10000)
-. task-history-limit int Finished tasks to remember a slot (default 5)";
+. task-history-limit int Finished tasks to remember a slot (default 5)
+. worker-access string What a worker's socket may do to the swarm: full, read or none (default full)";
 const NODE_FLAGS: &str = "\
 # Node
 . advertise-addr string Address or interface that others reach it at [:port]
@@ -140,6 +142,11 @@ fn availability(inv: &Invocation) -> Outcome<String> {
 /// Puts what the flags say into a swarm's spec.
 fn merge(inv: &Invocation, spec: &mut Value, trust_root: &str) -> Outcome {
     let flags = &inv.flags;
+    if let Some(access) = flags.get("worker-access") {
+        let access: WorkerAccess = access.parse().map_err(Exit::failure)?;
+        spec.at_mut("Labels")
+            .set(WORKER_ACCESS_LABEL, access.as_str());
+    }
     if let Some(n) = flags.int("task-history-limit") {
         spec.at_mut("Orchestration")
             .set("TaskHistoryRetentionLimit", n);

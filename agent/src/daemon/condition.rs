@@ -81,7 +81,7 @@ async fn run(said: Said, swarm: Swarm, images: skep_images::Store, cpus: u32) {
         let images = crate::threads::unblock(move || held(&store)).await;
         let (lacks_vxlan, link_mtu) = (network.lacks_vxlan().await, network.link_mtu().await);
         let load = (look % LOAD_EVERY == 0).then(|| measure(cpus));
-        swarm.look_at_devices().await;
+        swarm.measure_labels().await;
         swarm.forget_given();
         let change = |next: &mut Condition| {
             (next.images, next.data_path) = (images, swarm.data_path());

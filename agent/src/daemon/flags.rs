@@ -47,8 +47,12 @@ pub(crate) struct Flags {
     /// kernel has VXLAN: for nodes whose --data-path-port others do not reach
     #[arg(long)]
     pub(crate) no_vxlan: bool,
-    /// Refuse what workers pass on for their clients, so that a stolen worker
-    /// commands no other node; say it on every node
+    /// Forward packets between this node's own interfaces too, for boards that are
+    /// routers; else only containers' packets are, where skep turned forwarding on
+    #[arg(long)]
+    pub(crate) ip_forward_no_drop: bool,
+    /// Refuse, on this node, what workers pass on for their clients; `swarm update
+    /// --worker-access none` does that and more on every node
     #[arg(long)]
     pub(crate) no_worker_requests: bool,
     /// Bytes a second that images from and to other nodes may take, each way
@@ -95,6 +99,10 @@ pub(crate) struct Flags {
     /// Stop the containers when the agent is stopped
     #[arg(long)]
     pub(crate) drain_on_exit: bool,
+    /// Only stop the containers that a stopped agent left running, and exit; for the
+    /// machine's shutdown
+    #[arg(long)]
+    pub(crate) stop_containers: bool,
 }
 
 impl Flags {

@@ -11,6 +11,7 @@ use crate::metrics::Metrics;
 use crate::storage::Log;
 use skep_control::engine::{self, Input, Older, Write};
 use smol::channel::{Receiver, Sender, bounded};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Batches that wait for the disk: one a request or restart, so that a node
@@ -22,7 +23,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 type Batch = (Vec<Write>, u64);
 
 /// The way to the thread.
-pub(super) struct Keeper(Sender<Batch>);
+pub(super) struct Keeper(Sender<Batch>, WriteError);
+
+/// Why the logs cannot be written, for as long as they cannot.
+pub(super) type WriteError = Arc<Mutex<Option<String>>>;
 
 /// The engine's two logs.
 pub(super) struct Logs {
@@ -33,11 +37,17 @@ pub(super) struct Logs {
 impl Keeper {
     pub(super) fn start(logs: Logs, spine: Spine, metrics: Metrics) -> Result<Self> {
         let (to, from) = bounded(BATCHES_MAX);
+        let error = WriteError::default();
+        let shared = error.clone();
         std::thread::Builder::new()
             .name("keeper".into())
-            .spawn(move || keep(&from, logs, &spine, &metrics))
+            .spawn(move || keep(&from, logs, &spine, &metrics, &shared))
             .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))?;
-        Ok(Self(to))
+        Ok(Self(to, error))
+    }
+
+    pub(super) fn error(&self) -> WriteError {
+        self.1.clone()
     }
 
     pub(super) fn keep(&self, writes: Vec<Write>, stored: u64) {
@@ -46,7 +56,14 @@ impl Keeper {
     }
 }
 
-fn keep(batches: &Receiver<Batch>, mut logs: Logs, spine: &Spine, metrics: &Metrics) {
+fn keep(
+    batches: &Receiver<Batch>,
+    mut logs: Logs,
+    spine: &Spine,
+    metrics: &Metrics,
+    shared: &WriteError,
+) {
+    let set_error = |error| *shared.lock().unwrap_or_else(PoisonError::into_inner) = error;
     while let Ok((mut writes, mut stored)) = batches.recv_blocking() {
         // Whatever else waits goes with the same sync.
         while let Ok((more, later)) = batches.try_recv() {
@@ -57,6 +74,7 @@ fn keep(batches: &Receiver<Batch>, mut logs: Logs, spine: &Spine, metrics: &Metr
         while let Err(error) = logs.apply(&mut writes, metrics) {
             if !told {
                 log::error!("the swarm's state cannot be stored: {error}; trying again");
+                set_error(Some(error.message.clone()));
                 told = true;
             }
             // Who asked may be at another node.
@@ -70,6 +88,7 @@ fn keep(batches: &Receiver<Batch>, mut logs: Logs, spine: &Spine, metrics: &Metr
             }
         }
         if told {
+            set_error(None);
             log::info!("the swarm's state is stored again");
         }
         spine.send_blocking(Message::Input(Input::Stored(stored)));

@@ -15,9 +15,11 @@ mod devices;
 mod facts;
 mod flags;
 mod keeper;
+mod labels;
 mod logger;
 mod measure;
 mod node;
+mod shutdown;
 mod spine;
 mod swarm;
 mod wait;
@@ -30,6 +32,7 @@ use crate::error::{Error, Result};
 use crate::executor::{Ask, Door, Executor, Settings};
 use crate::identity::{GossipKeys, Identity, NodeKey};
 use crate::metrics::{self, Metrics};
+use crate::mounted::{Mounts, resolved};
 use crate::network::Network;
 use crate::storage::{self, Log};
 use crate::text;
@@ -47,7 +50,7 @@ use std::ffi::OsString;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 use swarm::Swarm;
@@ -69,9 +72,8 @@ const CODE_KEPT: Duration = Duration::from_secs(60);
 /// Between two looks for containers that left the swarm's networks: a table in
 /// memory, empty on most nodes.
 const ATTACHMENTS_EVERY: Duration = Duration::from_secs(10);
-/// For systemd to say whether the machine stops: a slow board's takes a second,
-/// and one that hangs must not keep the agent from ending.
-const SYSTEMD_ANSWERS: Duration = Duration::from_secs(10);
+/// Between two looks for the data directory's disk.
+const DISK_RETRY: Duration = Duration::from_secs(1);
 /// Exit code for wrong flags, as Docker's.
 const USAGE: u8 = 125;
 
@@ -101,6 +103,30 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
 }
 
 async fn run(flags: Flags) -> Result<()> {
+    if flags.stop_containers {
+        return shutdown::stop_containers(&flags).await;
+    }
+    wait_for_disk(&flags.data_dir).await;
+    crate::shim::home::choose(&flags.cgroup_parent);
+    serve(flags).await
+}
+
+/// Waits until the disk of the data directory is mounted. On the empty mount point
+/// the node would start as a new one.
+async fn wait_for_disk(data_dir: &Path) {
+    let mut is_logged = false;
+    while let Some(point) = Mounts::read().missing(&resolved(data_dir)) {
+        if !std::mem::replace(&mut is_logged, true) {
+            log::warn!(
+                "waiting for {} to be mounted: /etc/fstab lists it, and the data directory is on it",
+                point.display()
+            );
+        }
+        smol::Timer::after(DISK_RETRY).await;
+    }
+}
+
+async fn serve(flags: Flags) -> Result<()> {
     make_folder(&flags.data_dir, DATA_MODE)?;
     make_folder(&flags.run_dir, RUN_MODE)?;
     let _lock = storage::lock(&flags.data_dir)?;
@@ -127,6 +153,7 @@ async fn run(flags: Flags) -> Result<()> {
     let about = facts::describe(&facts);
     let others = others(peers, &executor, &images).await;
     let swarm = Swarm::new(&flags, spine.clone(), about, identity, others);
+    let write_error = keeper.error();
     let engine_loop = Loop::new(
         engine,
         keeper,
@@ -140,35 +167,46 @@ async fn run(flags: Flags) -> Result<()> {
         .send(Message::Input(Input::Describe(swarm.about())))
         .await;
     swarm.start();
-    let parts = Parts {
+    let parts = Arc::new(Parts {
         condition: condition::watch(&spine, &swarm, &executor, &images, facts.cpus),
-        executor: executor.clone(),
+        executor,
         images,
         events,
-        spine: spine.clone(),
+        spine,
         facts,
-        swarm: swarm.clone(),
+        swarm,
         metrics,
-    };
-    let node = Node(Arc::new(parts));
+        write_error,
+    });
+    let node = Node(parts.clone());
     look_after(&flags, scraped, asks, &node);
     let (stop, stopped) = smol::channel::bounded::<()>(1);
     let serving = crate::threads::spawn(server.run(node, from_peers, stopped));
     log::info!("serving {}", flags.api_hosts().join(", "));
     wait_for(signals).await;
-    let drains = flags.drain_on_exit || machine_stops().await;
+    shut_down(&flags, &parts, (stop, serving), engine_thread).await;
+    Ok(())
+}
+
+/// Stops the API, the transport and the engine, and the containers if they are to go.
+async fn shut_down(
+    flags: &Flags,
+    parts: &Parts,
+    (stop, serving): (smol::channel::Sender<()>, impl Future),
+    engine_thread: std::thread::JoinHandle<()>,
+) {
+    let drains = flags.drain_on_exit || shutdown::machine_stops().await;
     log::info!("stopping; containers {}", fate(drains));
     drop(stop);
-    smol::future::zip(serving, swarm.hand_over(!drains)).await;
-    swarm.close().await;
+    smol::future::zip(serving, parts.swarm.hand_over(!drains)).await;
+    parts.swarm.close().await;
     // Before the containers go: the engine must not take it for failures.
-    spine.send(Message::Stop).await;
+    parts.spine.send(Message::Stop).await;
     let _ = crate::threads::unblock(move || engine_thread.join()).await;
     if drains {
-        executor.stop_all().await;
+        parts.executor.stop_all().await;
     }
     log::info!("stopped");
-    Ok(())
 }
 
 /// What of this node the others reach.
@@ -195,6 +233,7 @@ fn look_after(flags: &Flags, scraped: Option<metrics::Server>, asks: Receiver<As
     crate::threads::spawn(swarm.clone().bring_all(asks)).detach();
     crate::threads::spawn(tell_names(executor.clone(), spine.clone())).detach();
     crate::threads::spawn(executor.clone().pack_logs()).detach();
+    crate::threads::spawn(executor.clone().follow_resolvers()).detach();
     measure::serve(scraped, node);
     bundles::watch(flags, node);
     crate::threads::spawn(keep_attachments(node.clone())).detach();
@@ -259,6 +298,7 @@ async fn open_executor(
         data_dir: flags.data_dir.clone(),
         run_dir: flags.run_dir.clone(),
         no_vxlan: flags.no_vxlan,
+        is_router: flags.ip_forward_no_drop,
     })
     .await?;
     let settings = Settings {
@@ -283,34 +323,6 @@ fn introduce(facts: &NodeFacts) {
     for warning in &facts.warnings {
         log::warn!("{}", warning.trim_start_matches("WARNING: "));
     }
-}
-
-/// Whether systemd is about to stop or restart the whole machine. No container runs
-/// on then: left to systemd, one whose first process ignores SIGTERM holds up the
-/// machine for a minute and a half, and the swarm would wait for its tasks.
-async fn machine_stops() -> bool {
-    if !Path::new("/run/systemd/system").exists() {
-        return false;
-    }
-    let asked = crate::threads::unblock(|| {
-        let asked = Command::new("systemctl").arg("is-system-running").output();
-        asked.is_ok_and(|answer| is_stopping(&answer.stdout))
-    });
-    says_so(SYSTEMD_ANSWERS, asked).await
-}
-
-/// What is answered within that time; no answer is no.
-async fn says_so(time: Duration, answer: impl Future<Output = bool>) -> bool {
-    let late = async {
-        smol::Timer::after(time).await;
-        log::warn!("systemd does not say whether the machine stops: taken for no");
-        false
-    };
-    smol::future::or(answer, late).await
-}
-
-fn is_stopping(state: &[u8]) -> bool {
-    state.trim_ascii() == b"stopping"
 }
 
 /// What becomes of the containers.
@@ -397,24 +409,4 @@ async fn wait_for(mut signals: Signals) {
         }
     };
     crate::threads::spawn(again).detach();
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_machine_that_stops_takes_its_containers_along() {
-        assert!(is_stopping(b"stopping\n"));
-        for state in ["running\n", "degraded\n", "starting\n", "offline\n", ""] {
-            assert!(!is_stopping(state.as_bytes()), "{state}");
-        }
-    }
-
-    #[test]
-    fn a_systemd_that_hangs_does_not_keep_the_agent() {
-        use smol::future::{block_on, pending, ready};
-        assert!(block_on(says_so(Duration::MAX, ready(true))));
-        assert!(!block_on(says_so(Duration::ZERO, pending())));
-    }
 }

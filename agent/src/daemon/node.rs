@@ -28,6 +28,7 @@ pub(super) struct Parts {
     pub(super) facts: NodeFacts,
     pub(super) swarm: Swarm,
     pub(super) metrics: Metrics,
+    pub(super) write_error: super::keeper::WriteError,
 }
 
 impl Node {
@@ -133,6 +134,27 @@ impl Backend for Node {
 
     async fn leader(&self) -> Leadership {
         self.0.swarm.leader().await
+    }
+
+    async fn leader_wait(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.0.spine.view(|view| view.leader_wait_ms()).await)
+    }
+
+    async fn disk_trouble(&self) -> Option<String> {
+        let directory = self.0.facts.data_dir.clone();
+        let probed = directory.clone();
+        if crate::threads::unblock(move || crate::disk::is_read_only(probed.as_ref())).await {
+            return Some(format!(
+                "The disk of {directory} is read-only, as after errors of a failing card: no container starts and no change is stored; `dmesg` names the errors"
+            ));
+        }
+        let error = self
+            .0
+            .write_error
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .clone()?;
+        Some(format!("The swarm's state cannot be stored: {error}"))
     }
 
     async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {

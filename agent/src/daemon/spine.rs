@@ -31,6 +31,10 @@ use std::time::{Duration, Instant};
 const INPUTS_MAX: usize = 1024;
 /// Batches of outward effects under way; the engine is far faster than they.
 const BATCHES_MAX: usize = 256;
+/// Applying the networks costs time for each, so a burst of changes is batched: the
+/// pause after one is 1 ms for so many networks, and at most so many ms.
+const NETWORKS_PER_REST_MS: usize = 4;
+const NETWORKS_REST_MS_MAX: u64 = 500;
 
 type Asker = Sender<Result<Answer>>;
 type Reading = Box<dyn FnOnce(View<'_>) + Send>;
@@ -147,6 +151,10 @@ pub(super) struct Loop {
     underlay: Option<Underlay>,
     /// (id, version) of the cluster's networks as they were last handed on.
     networks: Vec<(String, u64)>,
+    /// They are not handed on again before then, unless a task or a route needs them.
+    networks_rest_until: Millis,
+    /// They were not compared in the last step.
+    are_networks_unchecked: bool,
     /// The lease of fenced tasks as it was last handed on.
     lease: Option<Millis>,
 }
@@ -175,6 +183,8 @@ impl Loop {
             wake_at: None,
             underlay: None,
             networks: Vec::new(),
+            networks_rest_until: Millis::default(),
+            are_networks_unchecked: false,
             lease: None,
         }
     }
@@ -236,7 +246,13 @@ impl Loop {
 
     /// When the engine wants to be woken.
     fn due(&self) -> Option<Instant> {
-        let left = self.wake_at?.since(monotonic());
+        let networks = Some(self.networks_rest_until).filter(|_| self.are_networks_unchecked);
+        let left = self
+            .wake_at
+            .into_iter()
+            .chain(networks)
+            .min()?
+            .since(monotonic());
         Instant::now().checked_add(Duration::from_millis(left))
     }
 
@@ -261,7 +277,7 @@ impl Loop {
         } = effects;
         self.wake_at = wake_at;
         let underlay = self.changed_underlay();
-        let networks = self.changed_networks();
+        let networks = self.changed_networks(routes.is_some() || !steps.is_empty());
         // To make a container takes no network, and need not wait for any.
         let is_early = |step: &Step| matches!(step, Step::Prepare(_));
         let (early, steps): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_early);
@@ -317,7 +333,11 @@ impl Loop {
     }
 
     /// The cluster's networks, if they are not as last handed on.
-    fn changed_networks(&mut self) -> Option<Vec<Network>> {
+    fn changed_networks(&mut self, is_urgent: bool) -> Option<Vec<Network>> {
+        self.are_networks_unchecked = !is_urgent && monotonic() < self.networks_rest_until;
+        if self.are_networks_unchecked {
+            return None;
+        }
         let now = self.engine.view().networks();
         let versions: Vec<(String, u64)> = now
             .iter()
@@ -326,6 +346,8 @@ impl Loop {
         if versions == self.networks {
             return None;
         }
+        let rest_ms = (versions.len() / NETWORKS_PER_REST_MS) as u64;
+        self.networks_rest_until = monotonic().plus(rest_ms.min(NETWORKS_REST_MS_MAX));
         self.networks = versions;
         Some(self.engine.view().networks().into_iter().cloned().collect())
     }

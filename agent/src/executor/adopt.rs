@@ -153,7 +153,9 @@ impl Executor {
                 }
             };
             // A power cut may have taken it.
-            std::fs::create_dir_all(&folder).map_err(|e| disk::failure("mkdir", &folder, &e))?;
+            if let Err(error) = std::fs::create_dir_all(&folder) {
+                log::warn!("{}", disk::failure("mkdir", &folder, &error));
+            }
             let state = read_state(&folder);
             containers.push(Arc::new(Container::new(folder, record, state)));
         }

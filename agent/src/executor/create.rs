@@ -208,6 +208,7 @@ fn check(create: &ContainerCreate) -> Result<()> {
         ));
     }
     Capabilities::check(&create.host.cap_add, &create.host.cap_drop)?;
+    crate::network::check_names(&create.config, &create.host)?;
     logging::ring(&create.host.log_config)?;
     super::mounts::parse(create).map(drop)
 }

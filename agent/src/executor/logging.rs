@@ -12,7 +12,7 @@ use skep_control::golang::{Docker, Template};
 use skep_control::json::Value;
 use skep_control::model::{Labels, LogConfig};
 use std::io;
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -350,9 +350,9 @@ impl Address {
 }
 
 fn resolve(kind: &str, host: &str) -> Result<SocketAddr, String> {
-    let found = host.to_socket_addrs();
-    let mut found = found.map_err(|e| format!("dial {kind} {host}: {}", text(&e)))?;
-    let addr = found.next();
+    let found = crate::lookup::address(host);
+    let found = found.map_err(|e| format!("dial {kind} {host}: {}", text(&e)))?;
+    let addr = found.first().copied();
     addr.ok_or_else(|| format!("dial {kind} {host}: no such host"))
 }
 

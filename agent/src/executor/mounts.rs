@@ -193,6 +193,19 @@ fn bind_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
         known if PROPAGATIONS.contains(&known) => known.to_owned(),
         other => return Err(Error::invalid(format!("invalid propagation: {other}"))),
     };
+    if options.read_only_force_recursive {
+        if options.read_only_non_recursive {
+            return Err(Error::invalid(
+                "ReadOnlyForceRecursive conflicts with ReadOnlyNonRecursive",
+            ));
+        }
+        // What the host mounts later would arrive writable.
+        if propagation != "rprivate" {
+            return Err(Error::invalid(format!(
+                "ReadOnlyForceRecursive needs the propagation rprivate, not {propagation}"
+            )));
+        }
+    }
     Ok(Wish {
         mounted: Mounted {
             source: clean(&mount.source),
@@ -203,6 +216,30 @@ fn bind_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
         must_exist: !options.create_mountpoint,
         ..Wish::default()
     })
+}
+
+/// Returns whether the bind at `destination` was given by `--mount`, which never
+/// creates its source.
+pub(super) fn must_exist(create: &ContainerCreate, destination: &str) -> bool {
+    let mut binds = create
+        .host
+        .mounts
+        .iter()
+        .filter(|mount| mount.kind == "bind");
+    let bind = binds.find(|mount| clean(&mount.target) == destination);
+    bind.is_some_and(|bind| {
+        !bind
+            .bind_options
+            .as_ref()
+            .is_some_and(|of| of.create_mountpoint)
+    })
+}
+
+pub(super) fn missing_source(source: &Path) -> Error {
+    Error::invalid(format!(
+        "invalid mount config for type \"bind\": bind source path does not exist: {}",
+        source.display()
+    ))
 }
 
 fn volume_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
@@ -352,9 +389,7 @@ impl Executor {
         if wish.must_exist {
             let source = self.place_of(&wish.mounted.source);
             if !Path::new(&source).exists() {
-                return Err(Error::invalid(format!(
-                    "invalid mount config for type \"bind\": bind source path does not exist: {source}"
-                )));
+                return Err(missing_source(Path::new(&source)));
             }
         }
         match wish.volume_driver.as_str() {

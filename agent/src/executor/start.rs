@@ -39,7 +39,10 @@ impl Executor {
         // one of files minutes.
         container.life().starts = true;
         let (executor, of) = (self.clone(), container.life().record.clone());
+        let is_new = by == By::User && container.life().state.status == Status::Created;
         let log = crate::threads::unblock(move || {
+            executor.check_volume_devices(&of, is_new)?;
+            executor.prepare_sources(&of, is_new)?;
             let volumes = of.mounts.iter().filter(|mount| mount.kind == "volume");
             for mount in volumes {
                 executor.0.volumes.mount(&mount.name)?;
@@ -133,7 +136,7 @@ impl Executor {
         }
     }
 
-    /// Volumes, folders to bind, and the end of what a run before left.
+    /// Volumes, and the end of what a run before left.
     fn prepare_files(&self, container: &Container) -> Result<()> {
         let (mounts, layers) = {
             let life = container.life();
@@ -141,19 +144,7 @@ impl Executor {
         };
         ExitRecord::remove(&container.folder)?;
         rootfs::make_upper(&container.folder, &layers)?;
-        self.populate(&mounts, &layers)?;
-        for mount in mounts.iter().filter(|mount| mount.kind == "bind") {
-            // The short form makes its folder, as Docker does.
-            let source = self.bind_source(&mount.source);
-            if !source.exists() {
-                std::fs::create_dir_all(&source).map_err(|e| {
-                    let what = "error while creating mount source path";
-                    disk::failure("mkdir", &source, &e)
-                        .within(format_args!("{what} '{}'", source.display()))
-                })?;
-            }
-        }
-        Ok(())
+        self.populate(&mounts, &layers)
     }
 
     /// The generated files of `/etc`, secrets and configs, and what a restarted agent must know of
@@ -265,7 +256,7 @@ impl Executor {
     }
 
     /// What is bound where `asked` was asked for.
-    fn bind_source(&self, asked: &str) -> PathBuf {
+    pub(super) fn bind_source(&self, asked: &str) -> PathBuf {
         let source = PathBuf::from(self.place_of(asked));
         match &self.0.door {
             Some(door) => door.instead_of(source),

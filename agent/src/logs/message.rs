@@ -79,7 +79,15 @@ impl Syslog {
     fn message(&self, line: &Line<'_>) -> Vec<u8> {
         let severity = SEVERITIES[usize::from(!line.stderr)];
         let priority = self.facility * 8 + severity;
-        let (tag, host, pid) = (&self.tag, &self.hostname, std::process::id());
+        // A tag may come from a label. It must not end the message, or a field.
+        let has_fields = matches!(self.dialect, Dialect::Rfc5424 | Dialect::Rfc5424Micro);
+        let tag = self
+            .tag
+            .replace(|c: char| c.is_control() || has_fields && c == ' ', "_");
+        let (host, pid) = (
+            self.hostname.replace(char::is_control, "_"),
+            std::process::id(),
+        );
         let here = WallTime(
             line.time
                 .saturating_add(i64::from(self.utc_offset) * SECOND),

@@ -10,7 +10,7 @@ use super::beyond::Beyond;
 use super::called::Called;
 use super::catalog::{Catalog, is_predefined};
 use super::dns::{NodeResolvers, Server, SharedZone};
-use super::files::{Resolvers, append_extra, hosts};
+use super::files::{append_extra, hosts};
 use super::interfaces::Interfaces;
 use super::ipam::Pool;
 use super::lans::Lans;
@@ -23,7 +23,6 @@ use super::ports::Ports;
 use super::returns::Way;
 use super::services::{OpenPorts, Services};
 use super::shape::{Carrier, Shape, shape};
-use super::sysctl;
 use super::tables::{Balance, Tables};
 use super::{Options, endpoint, publish};
 use crate::disk;
@@ -109,12 +108,11 @@ pub(super) struct Core {
     pub(super) looked_at: String,
     /// Containers of the whole cluster, as last told.
     pub(super) living: BTreeSet<IpAddr>,
+    /// The operator wants packets forwarded between the node's own links.
+    pub(super) is_router: bool,
     /// What the operator must know of, until it is over.
     pub(super) troubles: BTreeSet<String>,
 }
-
-/// Whether this node leads IPv4 packets from one interface to another.
-pub(super) const FORWARDING: &str = "net/ipv4/ip_forward";
 
 /// What `NetworkMode` says.
 enum Mode {
@@ -159,26 +157,13 @@ impl Core {
             returning: BTreeMap::new(),
             looked_at: String::new(),
             living: BTreeSet::new(),
+            is_router: options.is_router,
             troubles: BTreeSet::new(),
         };
         std::fs::create_dir_all(&core.told).map_err(|e| disk::failure("create", &core.told, &e))?;
         core.recall();
-        core.enable_forwarding(FORWARDING);
+        core.enable_forwarding(super::nft::Family::V4);
         Ok(core)
-    }
-
-    pub(super) fn enable_forwarding(&mut self, path: &str) {
-        if let Err(e) = sysctl::set(path, "1") {
-            let trouble = format!(
-                "WARNING: /proc/sys/{path} cannot be set ({e}): containers reach nothing outside this node; set it to 1"
-            );
-            if self.troubles.insert(trouble.clone()) {
-                log::warn!("network: {trouble}");
-            }
-        } else {
-            let about = format!("WARNING: /proc/sys/{path} ");
-            self.troubles.retain(|of| !of.starts_with(&about));
-        }
     }
 
     pub(super) fn attach(&mut self, wish: Attach) -> Result<Sandbox> {
@@ -236,14 +221,12 @@ impl Core {
     fn attach_host(&mut self, wish: Attach) -> Result<Sandbox> {
         let mut hosts = std::fs::read_to_string(&self.host_files.hosts).unwrap_or_default();
         append_extra(&mut hosts, &wish.extra_hosts, None);
-        let resolvers = Resolvers::parse(&read(&self.host_files.resolv_conf));
-        let resolvers = resolvers.overridden(&wish.dns, &wish.dns_search, &wish.dns_options);
         let sandbox = Sandbox {
             netns: None,
             id: super::random_hex::<32>(),
             endpoints: self.bare_endpoint("host")?,
             ports: BTreeMap::new(),
-            resolv_conf: resolvers.text(),
+            resolv_conf: self.resolv_conf(&wish, &Sandbox::default()),
             hosts,
         };
         self.keep(wish, sandbox.clone());
@@ -379,21 +362,7 @@ impl Core {
 
     /// The text of the container's own files.
     pub(super) fn write_texts(&self, wish: &Attach, sandbox: &mut Sandbox) {
-        let resolvers = Resolvers::parse(&read(&self.host_files.resolv_conf));
-        let is_named = self.has_names(sandbox);
-        let only_stub = resolvers.servers == ["127.0.0.53"];
-        let resolvers = if !is_named && only_stub {
-            Resolvers::parse(&read(&self.host_files.resolv_conf_behind_stub))
-        } else {
-            resolvers
-        };
-        let resolvers = resolvers.overridden(&wish.dns, &wish.dns_search, &wish.dns_options);
-        let resolvers = match (is_named, wish.dns.is_empty()) {
-            (true, _) => resolvers.embedded(),
-            (false, true) => resolvers.without_loopback(),
-            (false, false) => resolvers,
-        };
-        sandbox.resolv_conf = resolvers.text();
+        sandbox.resolv_conf = self.resolv_conf(wish, sandbox);
         let ordered = endpoint::in_order(&sandbox.endpoints, &wish.mode);
         let own: Vec<String> = ordered
             .iter()

@@ -1,6 +1,8 @@
 //! Text of a container's /etc/resolv.conf and /etc/hosts. Pure.
 
 use super::rules::RESOLVER;
+use crate::error::{Error, Result};
+use skep_control::model::{Config, HostConfig};
 use std::net::IpAddr;
 
 /// Resolvers of last resort, where the node has none but its own loopback's:
@@ -72,16 +74,62 @@ impl Resolvers {
     pub(super) fn text(&self) -> String {
         let mut text = String::from("# Made by skep.\n");
         for server in &self.servers {
-            text.push_str(&format!("nameserver {server}\n"));
+            push_line(&mut text, &format!("nameserver {server}"));
         }
         if !self.search.is_empty() {
-            text.push_str(&format!("search {}\n", self.search.join(" ")));
+            push_line(&mut text, &format!("search {}", self.search.join(" ")));
         }
         if !self.options.is_empty() {
-            text.push_str(&format!("options {}\n", self.options.join(" ")));
+            push_line(&mut text, &format!("options {}", self.options.join(" ")));
         }
         text
     }
+}
+
+/// Refuses settings that would add a line to `hosts`, `hostname` or `resolv.conf`.
+pub(crate) fn check_names(config: &Config, host: &HostConfig) -> Result<()> {
+    for (what, texts) in [
+        ("hostname", std::slice::from_ref(&config.hostname)),
+        ("domain name", std::slice::from_ref(&config.domainname)),
+        ("extra host", &host.extra_hosts),
+        ("link", &host.links),
+        ("DNS server", &host.dns),
+        ("DNS search domain", &host.dns_search),
+        ("DNS option", &host.dns_options),
+    ] {
+        if let Some(text) = texts.iter().find(|text| text.contains(breaks_line)) {
+            return Err(Error::invalid(format!(
+                "invalid {what} {text:?}: remove the control character"
+            )));
+        }
+    }
+    for (_, address) in host
+        .extra_hosts
+        .iter()
+        .filter_map(|entry| entry.split_once([':', '=']))
+    {
+        let ip = address
+            .trim_matches(['[', ']'])
+            .split('%')
+            .next()
+            .unwrap_or_default();
+        if address != HOST_GATEWAY && ip.parse::<IpAddr>().is_err() {
+            return Err(Error::invalid(format!(
+                "invalid IP address in add-host: {address:?}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn breaks_line(c: char) -> bool {
+    c.is_control() && c != '\t'
+}
+
+/// Appends exactly one line, also for containers from before [`check_names`].
+fn push_line(text: &mut String, line: &str) {
+    text.push_str(&line.replace(breaks_line, "_"));
+    text.push('\n');
 }
 
 fn is_loopback(server: &str) -> bool {
@@ -115,9 +163,12 @@ pub(super) fn hosts(
             continue;
         }
         if domainname.is_empty() {
-            text.push_str(&format!("{address}\t{hostname}\n"));
+            push_line(&mut text, &format!("{address}\t{hostname}"));
         } else {
-            text.push_str(&format!("{address}\t{hostname}.{domainname} {hostname}\n"));
+            push_line(
+                &mut text,
+                &format!("{address}\t{hostname}.{domainname} {hostname}"),
+            );
         }
     }
     text
@@ -138,7 +189,7 @@ pub(super) fn append_extra(text: &mut String, extra: &[String], gateway: Option<
             address => address,
         };
         if !address.is_empty() {
-            text.push_str(&format!("{address}\t{name}\n"));
+            push_line(text, &format!("{address}\t{name}"));
         }
     }
 }

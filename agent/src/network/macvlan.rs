@@ -83,6 +83,10 @@ pub(super) fn check<'a>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = &'a NetworkRecord>,
 ) -> Result<()> {
+    // A config-only network has no driver, and gives its parent to a macvlan one.
+    if spec.driver == DRIVER || spec.config_only {
+        check_wired(spec)?;
+    }
     if spec.driver != DRIVER {
         return Ok(());
     }
@@ -113,6 +117,21 @@ pub(super) fn check<'a>(
                 "macvlan network {id} is already using parent interface {link} in mode passthru"
             )));
         }
+    }
+    Ok(())
+}
+
+/// An access point drops frames from any MAC address but that of its station. Only
+/// mode passthru uses that one.
+fn check_wired(spec: &NetworkSpec) -> Result<()> {
+    let Some(link) = named(spec).filter(|_| mode(spec) != Some(MacVlanMode::Passthrough)) else {
+        return Ok(());
+    };
+    let below = link.rsplit_once('.').map_or(link, |(below, _)| below);
+    if crate::wifi::is_wireless(link) || crate::wifi::is_wireless(below) {
+        return Err(Error::invalid(format!(
+            "macvlan does not work on the wireless interface {link}, as access points drop other MAC addresses: use a wired parent, published ports or the network host"
+        )));
     }
     Ok(())
 }

@@ -23,6 +23,7 @@ mod entries;
 mod ferry;
 mod files;
 mod forgetting;
+mod forwarding;
 mod holder;
 mod ingress;
 mod inherit;
@@ -48,6 +49,7 @@ mod ports;
 mod publish;
 mod reconcile;
 mod relay;
+mod resolvers;
 mod returns;
 mod rules;
 mod services;
@@ -63,6 +65,7 @@ mod views;
 
 pub(crate) use attach::{Attach, Live, Sandbox};
 pub(crate) use ferry::{Courier, Ferries};
+pub(crate) use files::check_names;
 pub(crate) use overlay::Underlay;
 
 use self::core::{Core, HostFiles};
@@ -102,6 +105,8 @@ pub(crate) struct Options {
     pub(crate) run_dir: PathBuf,
     /// Overlays are to do without VXLAN, though the kernel may have it.
     pub(crate) no_vxlan: bool,
+    /// Packets between the node's own links are forwarded too.
+    pub(crate) is_router: bool,
 }
 
 /// A running container on a network, for inspect.

@@ -12,6 +12,7 @@ use super::relay::Relay;
 use super::rules::Published;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
+use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::ErrorKind;
@@ -46,15 +47,13 @@ pub(super) enum Refusal {
 
 struct Held {
     owner: String,
-    protocol: Protocol,
     host: IpAddr,
-    port: u16,
     hold: Hold,
 }
 
 /// What keeps a port from others.
 enum Hold {
-    /// Nobody here can have it: the kernel has no such sockets.
+    /// The kernel has no such sockets, or the agent is short of file descriptors.
     Nothing,
     Silent {
         _socket: OwnedFd,
@@ -63,7 +62,9 @@ enum Hold {
 }
 
 pub(super) struct Ports {
-    held: Vec<Held>,
+    held: BTreeMap<(Protocol, u16), Vec<Held>>,
+    /// How many there are in `held`.
+    count: usize,
     /// Ports that services want and processes of the host have, or had lately:
     /// when that was last seen.
     had: BTreeMap<(Protocol, IpAddr, u16), Instant>,
@@ -74,7 +75,8 @@ pub(super) struct Ports {
 impl Default for Ports {
     fn default() -> Self {
         Self {
-            held: Vec::new(),
+            held: BTreeMap::new(),
+            count: 0,
             had: BTreeMap::new(),
             next: *EPHEMERAL.start(),
         }
@@ -133,12 +135,10 @@ impl Ports {
         let mut taken = Vec::new();
         for host in hosts {
             let collides = |held: &Held| {
-                held.protocol == protocol
-                    && held.port == port
-                    && held.host.is_ipv4() == host.is_ipv4()
+                held.host.is_ipv4() == host.is_ipv4()
                     && (held.host == *host || held.host.is_unspecified() || host.is_unspecified())
             };
-            if let Some(held) = self.held.iter().find(|held| collides(held)) {
+            if let Some(held) = self.at(protocol, port).find(|held| collides(held)) {
                 let whose = match &held.owner {
                     service if service.starts_with(SERVICE) => service.clone(),
                     id => format!("container {}", id.get(..12).unwrap_or(id)),
@@ -148,16 +148,36 @@ impl Ports {
                     SocketAddr::new(*host, port)
                 )));
             }
+            let hold = bind(protocol, *host, port, owner.starts_with(SERVICE))?;
             taken.push(Held {
                 owner: owner.to_owned(),
-                protocol,
                 host: *host,
-                port,
-                hold: bind(protocol, *host, port, owner.starts_with(SERVICE))?,
+                hold: if self.has_spare_files() {
+                    hold
+                } else {
+                    Hold::Nothing
+                },
             });
         }
-        self.held.extend(taken);
+        self.count += taken.len();
+        self.held.entry((protocol, port)).or_default().extend(taken);
         Ok(())
+    }
+
+    fn at(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = &Held> {
+        self.held.get(&(protocol, port)).into_iter().flatten()
+    }
+
+    /// Ports may take half of the agent's file descriptors. Further ones are
+    /// published by DNAT alone: unreserved, and without the relay for IPv6.
+    fn has_spare_files(&self) -> bool {
+        let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2;
+        if self.count as u64 == most {
+            log::warn!(
+                "network: published ports use {most} file descriptors; further ones do not answer over IPv6: raise LimitNOFILE"
+            );
+        }
+        (self.count as u64) < most
     }
 
     /// Takes a port for a service, unless a process of the host has it, or may
@@ -171,67 +191,74 @@ impl Ports {
         now: Instant,
     ) -> Result<(), Refusal> {
         let place = (protocol, host, port);
-        self.had
-            .retain(|_, seen| now.saturating_duration_since(*seen) < FREE_FOR);
-        if let Some(last) = self.had.get_mut(&place) {
+        let is_recent = |seen: &&mut Instant| now.saturating_duration_since(**seen) < FREE_FOR;
+        if let Some(last) = self.had.get_mut(&place).filter(is_recent) {
             if bound(protocol, host, port, true).is_err() {
                 *last = now;
             }
             return Err(Refusal::InUse(protocol, SocketAddr::new(host, port)));
         }
         let taken = self.take_exactly(owner, protocol, &[host], port);
-        if matches!(taken, Err(Refusal::InUse(..))) {
-            self.had.insert(place, now);
-        }
+        match taken {
+            Err(Refusal::InUse(..)) => self.had.insert(place, now),
+            _ => self.had.remove(&place),
+        };
         taken
     }
 
     /// Whether the owner has this port on this very address.
     pub(super) fn holds(&self, owner: &str, protocol: Protocol, host: IpAddr, port: u16) -> bool {
-        let mut held = self.held.iter();
-        held.any(|held| {
-            held.owner == owner
-                && held.protocol == protocol
-                && held.host == host
-                && held.port == port
-        })
+        let mut held = self.at(protocol, port);
+        held.any(|held| held.owner == owner && held.host == host)
     }
 
     /// What the owner has, wherever.
     pub(super) fn of(&self, owner: &str) -> BTreeSet<(u16, Protocol)> {
-        let held = self.held.iter().filter(|held| held.owner == owner);
-        held.map(|held| (held.port, held.protocol)).collect()
+        let own = self
+            .held
+            .iter()
+            .filter(|(_, all)| all.iter().any(|held| held.owner == owner));
+        own.map(|((protocol, port), _)| (*port, *protocol))
+            .collect()
     }
 
     /// Whether anybody has this port from here, wherever.
     pub(super) fn is_held(&self, protocol: Protocol, port: u16) -> bool {
-        let mut held = self.held.iter();
-        held.any(|held| held.protocol == protocol && held.port == port)
+        self.at(protocol, port).next().is_some()
     }
 
     /// Where those are led whom the packet filter does not lead.
     pub(super) fn lead(&self, published: &[Published]) {
-        for held in &self.held {
-            let Hold::Answered(relay) = &held.hold else {
-                continue;
-            };
-            let mut published = published.iter();
-            let there = published.find(|of| {
-                of.protocol == held.protocol && of.host == held.host && of.port == held.port
-            });
-            relay.lead_to(there.map_or(&[], |of| &of.targets));
+        let targets = published
+            .iter()
+            .rev()
+            .map(|of| ((of.protocol, of.port, of.host), &of.targets[..]));
+        let targets: BTreeMap<_, _> = targets.collect();
+        for ((protocol, port), all) in &self.held {
+            for held in all {
+                if let Hold::Answered(relay) = &held.hold {
+                    relay.lead_to(
+                        targets
+                            .get(&(*protocol, *port, held.host))
+                            .unwrap_or(&&[][..]),
+                    );
+                }
+            }
         }
     }
 
     /// Gives back all of the owner's ports that `keep` does not want.
     pub(super) fn release(&mut self, owner: &str, keep: impl Fn(Protocol, IpAddr, u16) -> bool) {
-        self.held
-            .retain(|held| held.owner != owner || keep(held.protocol, held.host, held.port));
+        self.retain(|of, (protocol, host, port)| of != owner || keep(protocol, host, port));
     }
 
-    /// Gives back the ports of all owners that `keep` does not know.
-    pub(super) fn release_owners(&mut self, keep: impl Fn(&str) -> bool) {
-        self.held.retain(|held| keep(&held.owner));
+    /// Gives back the ports that `keep` does not want, which is given their owner.
+    pub(super) fn retain(&mut self, keep: impl Fn(&str, (Protocol, IpAddr, u16)) -> bool) {
+        self.held.retain(|(protocol, port), all| {
+            all.retain(|held| keep(&held.owner, (*protocol, held.host, *port)));
+            !all.is_empty()
+        });
+        self.count = self.held.values().map(Vec::len).sum();
     }
 }
 

@@ -7,7 +7,7 @@ use super::core::{Attached, Core, warn};
 use super::dns::{Asker, Server, Service, Sockets, SrvPort, Zone, upstreams};
 use super::endpoint::{self, in_order};
 use super::links::{Operation, Veth};
-use super::nft::{Firewall, Prefix, Prepared, Protocol, TABLE};
+use super::nft::{Family, Firewall, Prefix, Prepared, Protocol, TABLE};
 use super::plan::{Wanted, WantedBridge, WantedPort, lost_routes, plan, veth_alias};
 use super::plug::Plug;
 use super::rules::{self, Published};
@@ -125,7 +125,7 @@ impl Core {
             // A container is no router of this node's.
             sysctl::set(&format!("net/ipv6/conf/{bridge}/accept_ra"), "0")?;
             sysctl::keep_hearing_routers();
-            self.enable_forwarding("net/ipv6/conf/all/forwarding");
+            self.enable_forwarding(Family::V6);
         }
         Ok(())
     }
@@ -245,7 +245,15 @@ impl Core {
         let shapes: Vec<Shape> = self.realised().into_iter().map(|(_, s)| s).collect();
         let shapes: Vec<&Shape> = shapes.iter().collect();
         let published = self.published();
-        Firewall::open()?.apply(&rules::node(&shapes, &published, self.tunnel_port()))?;
+        let mut ruleset = rules::node(&shapes, &published, self.tunnel_port());
+        if let Some(chain) = ruleset
+            .chains
+            .iter_mut()
+            .find(|chain| chain.name == rules::FORWARD)
+        {
+            chain.rules.extend(self.routing_rules(&shapes));
+        }
+        Firewall::open()?.apply(&ruleset)?;
         // Then only: whom it would carry before there is a rule would not be seen.
         self.ports.lead(&published);
         let leads = |port: &&Published| port.protocol == Protocol::Udp && !port.targets.is_empty();

@@ -24,6 +24,7 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 
 /// Name of the chain with all published ports.
 const PUBLISHED: &str = "published";
+pub(super) const FORWARD: &str = "forward";
 
 /// A port of this node that leads to containers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u
                 postrouting(&bridges),
             ),
             base(
-                "forward",
+                FORWARD,
                 ChainType::Filter,
                 Hook::Forward,
                 PRIORITY_FILTER,

@@ -5,11 +5,15 @@ use std::path::Path;
 /// Writes one, unless it is so already. What is below `net` is of the calling
 /// thread's namespace.
 pub(super) fn set(path: &str, value: &str) -> std::io::Result<()> {
-    let path = Path::new("/proc/sys").join(path);
-    if std::fs::read_to_string(&path).is_ok_and(|now| now.trim() == value) {
+    if is(path, value) {
         return Ok(());
     }
-    std::fs::write(path, value)
+    std::fs::write(Path::new("/proc/sys").join(path), value)
+}
+
+pub(super) fn is(path: &str, value: &str) -> bool {
+    let now = std::fs::read_to_string(Path::new("/proc/sys").join(path));
+    now.is_ok_and(|now| now.trim() == value)
 }
 
 /// Writes a number, unless a larger one is there.

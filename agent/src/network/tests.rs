@@ -49,6 +49,7 @@ impl Lab {
             data_dir: dir.join("data"),
             run_dir: dir.join("run"),
             no_vxlan: false,
+            is_router: false,
         };
         let files = HostFiles {
             resolv_conf: dir.join("resolv.conf"),

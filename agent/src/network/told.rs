@@ -78,21 +78,15 @@ impl Core {
     /// anywhere.
     pub(super) fn take_service_ports(&mut self) {
         let wanted = self.wanted_ports();
-        let is_wanted = |owner: &str, place: (Protocol, IpAddr, u16)| {
-            wanted.iter().any(|port| {
-                let of = &port.published;
-                port.owner == owner && (of.protocol, of.host, of.port) == place
-            })
-        };
-        let owners: BTreeSet<&str> = wanted.iter().map(|port| port.owner.as_str()).collect();
+        let places = wanted.iter().map(|port| {
+            let of = &port.published;
+            (port.owner.as_str(), (of.protocol, of.host, of.port))
+        });
+        let places: BTreeSet<(&str, (Protocol, IpAddr, u16))> = places.collect();
         let containers = &self.containers;
-        self.ports
-            .release_owners(|owner| owners.contains(owner) || containers.contains_key(owner));
-        for owner in &owners {
-            self.ports.release(owner, |protocol, host, number| {
-                is_wanted(owner, (protocol, host, number))
-            });
-        }
+        self.ports.retain(|owner, place| {
+            containers.contains_key(owner) || places.contains(&(owner, place))
+        });
         let troubles = std::mem::take(&mut self.troubles).into_iter();
         let (known, others): (BTreeSet<String>, BTreeSet<String>) =
             troubles.partition(|trouble| trouble.contains(" of service "));
@@ -118,8 +112,10 @@ impl Core {
                 let what =
                     format!("WARNING: port {number} of {owner} is not published on this node: ");
                 let why = refusal.to_string();
-                let mut known = known.iter();
-                let known = known.find(|of| of.starts_with(&what) && of.ends_with(&why));
+                let mut known = known
+                    .range(what.clone()..)
+                    .take_while(|of| of.starts_with(&what));
+                let known = known.find(|of| of.ends_with(&why));
                 let trouble = known.cloned().unwrap_or_else(|| {
                     let trouble = what + &refusal.with_holder();
                     log::warn!("network: {trouble}");

@@ -5,7 +5,7 @@
 //! used as they are. A tunnel that cannot be made is told, and keeps nothing
 //! else from its work.
 
-use super::core::{Core, FORWARDING};
+use super::core::Core;
 use super::endpoint;
 use super::entries::Entry;
 use super::links::{Found, Operation, Vxlan};
@@ -225,7 +225,7 @@ impl Core {
     /// Puts right what somebody else changed.
     pub(super) fn repair(&mut self) -> Result<()> {
         self.reap(|_| false);
-        self.enable_forwarding(FORWARDING);
+        self.enable_forwarding(super::nft::Family::V4);
         self.reconcile_links()?;
         self.reconcile_returns(true);
         self.repair_tables();

@@ -134,9 +134,11 @@ impl Network {
 /// Every bridge is named: where Docker runs, too, what two containers on one of
 /// them send each other also passes those tables.
 fn dropped_by(tables: &[String], bridges: &[String]) -> String {
+    // IPv4 and IPv6 have tables of the same name.
+    let tables: std::collections::BTreeSet<&str> = tables.iter().map(String::as_str).collect();
     format!(
-        "WARNING: the policy of {} is drop: another firewall discards what containers send and receive through this node; accept packets from and to {} there",
-        tables.join(", "),
+        "WARNING: the policy of {} is drop: another firewall discards what containers send and receive through this node; accept packets from and to {} there (with ufw: `ufw default allow routed`)",
+        Vec::from_iter(tables).join(", "),
         bridges.join(", ")
     )
 }
@@ -148,11 +150,12 @@ mod tests {
     #[test]
     fn a_firewall_is_to_let_every_network_through() {
         let [table, own, another] = ["filter FORWARD", "skep0", "br-1"].map(str::to_owned);
-        let told = dropped_by(&[table], &[own, another]);
+        let told = dropped_by(&[table.clone(), table], &[own, another]);
         assert!(
             told.contains("the policy of filter FORWARD is drop"),
             "{told}"
         );
-        assert!(told.ends_with("from and to skep0, br-1 there"), "{told}");
+        assert!(told.contains("from and to skep0, br-1 there"), "{told}");
+        assert!(told.contains("`ufw default allow routed`"), "{told}");
     }
 }

@@ -56,6 +56,15 @@ pub(crate) struct BindMount {
 pub(crate) const DEFAULT_DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 
 impl Inputs {
+    /// Returns whether the mounts below a bind's source are read-only too. That is
+    /// the default for a read-only bind, as in Docker.
+    pub(crate) fn is_read_only_below(&self, bind: &BindMount) -> bool {
+        let mut mounts = self.create.host.mounts.iter();
+        let mount = mounts.find(|mount| Path::new(&mount.target) == bind.target);
+        let options = mount.and_then(|mount| mount.bind_options.as_ref());
+        bind.read_only && !options.is_some_and(|options| options.read_only_non_recursive)
+    }
+
     /// Where the user's other mounts are that lie in a bind.
     pub(crate) fn below<'a>(&'a self, bind: &'a BindMount) -> impl Iterator<Item = &'a Path> {
         let host = &self.create.host;

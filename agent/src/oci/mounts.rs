@@ -136,15 +136,18 @@ fn system_mounts(inputs: &Inputs, shm: Option<&Path>) -> Vec<Value> {
 fn user_mounts(inputs: &Inputs, init: Option<&Path>) -> Result<Vec<Value>> {
     let mut table = Vec::new();
     for bind in inputs.mounts.iter().filter(|bind| !bind.covers_runtime()) {
-        table.push(bind_mount(bind)?);
+        table.push(bind_mount(bind, inputs)?);
     }
     if let Some(binary) = init {
-        table.push(bind_mount(&BindMount {
-            source: binary.to_owned(),
-            target: PathBuf::from(super::process::INIT_PATH),
-            read_only: true,
-            ..BindMount::default()
-        })?);
+        table.push(bind_mount(
+            &BindMount {
+                source: binary.to_owned(),
+                target: PathBuf::from(super::process::INIT_PATH),
+                read_only: true,
+                ..BindMount::default()
+            },
+            inputs,
+        )?);
     }
     let host = &inputs.create.host;
     for (target, options) in &host.tmpfs {
@@ -183,7 +186,7 @@ fn tmpfs(target: &str, given: Vec<String>) -> Result<Value> {
     Ok(json!({"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}))
 }
 
-fn bind_mount(bind: &BindMount) -> Result<Value> {
+fn bind_mount(bind: &BindMount, inputs: &Inputs) -> Result<Value> {
     absolute(&bind.target)?;
     let kind = if bind.non_recursive { "bind" } else { "rbind" };
     let propagation = match bind.propagation.as_str() {
@@ -198,6 +201,9 @@ fn bind_mount(bind: &BindMount) -> Result<Value> {
     let mut options = vec![kind, propagation];
     if bind.read_only {
         options.push("ro");
+    }
+    if inputs.is_read_only_below(bind) {
+        options.push("rro");
     }
     Ok(json!({
         "destination": bind.target, "type": "bind", "source": bind.source, "options": options,
@@ -264,7 +270,7 @@ mod tests {
         assert_eq!(find(&table, "/dev/shm")[0]["source"], "/c");
         assert_eq!(
             find(&table, "/data")[0]["options"],
-            json!(["rbind", "rprivate", "ro"])
+            json!(["rbind", "rprivate", "ro", "rro"])
         );
         let options = &find(&table, "/run")[0]["options"];
         assert_eq!(*options, json!(["nosuid", "nodev", "size=1m", "exec"]));
@@ -283,14 +289,19 @@ mod tests {
                 target: target.into(),
                 ..BindMount::default()
             };
-            assert!(bind_mount(&bind).is_err());
+            assert!(bind_mount(&bind, &Inputs::default()).is_err());
         }
         let bind = BindMount {
             target: "/x".into(),
             propagation: "sideways".to_owned(),
             ..BindMount::default()
         };
-        assert!(bind_mount(&bind).unwrap_err().message.contains("sideways"));
+        assert!(
+            bind_mount(&bind, &Inputs::default())
+                .unwrap_err()
+                .message
+                .contains("sideways")
+        );
     }
 
     #[test]

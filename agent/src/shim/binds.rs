@@ -50,8 +50,12 @@ pub(super) fn take_late(inputs: &Inputs) -> Result<Vec<Late>> {
         .iter()
         .filter(|it| it.covers_runtime() || can_share(it))
     {
+        let tree = copy_of(bind)?;
+        if inputs.is_read_only_below(bind) {
+            kernel::make_read_only(&tree)?;
+        }
         all.push(Late {
-            tree: copy_of(bind)?,
+            tree,
             target: bind.target.clone(),
             read_only: bind.read_only,
             is_shared: !bind.covers_runtime(),

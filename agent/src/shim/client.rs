@@ -451,6 +451,7 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
         .args(["shim", &launch.id])
         .env_clear()
         .envs(files::inherited())
+        .envs(super::home::variable())
         .current_dir("/")
         .stdin(Stdio::from(OwnedFd::from(theirs)))
         .stdout(Stdio::null())

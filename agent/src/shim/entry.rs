@@ -44,6 +44,9 @@ pub(crate) fn main(args: &[OsString]) -> ! {
         Err(_) => kernel::exit_now(1),
     }
     kernel::close_from(3);
+    // Else it is called `exe`, after the path by which it was started.
+    let _ = rustix::thread::set_name(c"skep-shim");
+    super::home::enter();
     let _ = rustix::process::setsid();
     let _ = std::env::set_current_dir("/");
     let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);

@@ -49,6 +49,33 @@ pub(super) fn own_mounts() -> Result<()> {
     Ok(unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?)
 }
 
+/// Makes a tree of mounts read-only, all the way down.
+pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
+    // The kernel's `struct mount_attr`: attributes to set, to clear, propagation
+    // and user namespace. 1 is `MOUNT_ATTR_RDONLY`.
+    let attributes: [u64; 4] = [1, 0, 0, 0];
+    let (fd, flags) = (
+        std::os::fd::AsRawFd::as_raw_fd(tree),
+        libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
+    );
+    // SAFETY: the path and the attributes outlive the call, and the size is theirs.
+    let done = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            fd,
+            c"".as_ptr(),
+            flags,
+            attributes.as_ptr(),
+            size_of_val(&attributes),
+        )
+    };
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(Error::last_os_error())
+    }
+}
+
 /// Blocks SIGCHLD and returns a descriptor that tells of it.
 pub(super) fn watch_children() -> Result<OwnedFd> {
     // SAFETY: the set is initialised by sigemptyset before it is used, and a

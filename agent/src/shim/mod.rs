@@ -34,6 +34,7 @@ mod executor;
 mod facts;
 pub(crate) mod files;
 mod held;
+pub(crate) mod home;
 mod init;
 mod kernel;
 mod lease;

@@ -97,6 +97,10 @@ pub(crate) fn ever_mounted(task_dir: &Path) -> Option<std::time::SystemTime> {
 /// `ENOSYS` or `EINVAL` on kernels that do not take layers one at a time.
 pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Result<OwnedFd> {
     use rustix::mount::{fsconfig_create, fsconfig_set_string, fsmount, fsopen};
+    // An older kernel would log the attempt as an error.
+    if !crate::kernel::is_at_least(6, 8) {
+        return Err(rustix::io::Errno::NOSYS);
+    }
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", "overlay")?;
     // Overlayfs wants the highest first.

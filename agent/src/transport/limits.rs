@@ -65,6 +65,8 @@ pub(super) const STREAM_WINDOW: u32 = 256 << 10;
 pub(super) const CONNECTION_WINDOW: u32 = 512 << 10;
 /// Bytes sent and not yet acknowledged.
 pub(super) const SEND_WINDOW: u64 = 512 << 10;
+/// The smallest congestion window: the probes, pings and heartbeats of a long stall.
+pub(super) const WINDOW_MIN: u64 = 48 << 10;
 /// Datagrams that nobody has read yet; the oldest go first.
 pub(super) const DATAGRAMS_IN: usize = 64 << 10;
 /// Datagrams that could not be sent yet; the oldest go first.

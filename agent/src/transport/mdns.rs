@@ -19,10 +19,7 @@
 //! socket speaks both families.
 
 use super::{Shared, limits, spread};
-use rustix::io::Errno;
-use rustix::net::{
-    AddressFamily, SocketAddrV4, SocketAddrV6, SocketFlags, SocketType, ipproto, sockopt,
-};
+use crate::mdns::{PACKET_MAX, PORT, join, open, parse, send};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
 use skep_control::model::{ClusterId, NodeId};
@@ -31,23 +28,14 @@ use smol::channel::Receiver;
 use smol::future::or;
 use smol::net::UdpSocket;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
-const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-const PORT: u16 = 5353;
-/// RFC 6762: shows that a packet crossed no router.
-const HOPS: u32 = 255;
 /// How long an answer may be kept, in seconds.
 const KEPT: u32 = 120;
-/// Largest packet that is read, in bytes.
-const PACKET_MAX: usize = 1500;
 /// Answers read from one packet.
 const FOUND_MAX: usize = 16;
-/// Network interfaces spoken on.
-const INTERFACES_MAX: usize = 16;
 /// Addresses of one interface that an answer names.
 const NAMED_MAX: usize = 4;
 /// Between two questions of this node.
@@ -68,7 +56,7 @@ enum Next {
 /// Asks when `lost` says so, and answers, until the transport is gone.
 pub(super) async fn run(shared: Weak<Shared>, lost: Receiver<()>, interfaces: fn() -> Vec<u32>) {
     loop {
-        let error = match open() {
+        let error = match open(PORT) {
             Ok(socket) => match speak(&shared, &lost, &socket, interfaces).await {
                 Some(error) => error,
                 None => return,
@@ -114,7 +102,7 @@ async fn speak(
             Next::Lost if is_due(&mut asked, ASK_EVERY) => {
                 log::debug!("asking the local link for members");
                 let question = question(&cluster, id);
-                say(socket, &interfaces(), |_| question.clone()).await;
+                send(socket, &interfaces(), |_| question.clone()).await;
             }
             Next::Lost => {}
             Next::Heard(length, from) => {
@@ -125,7 +113,7 @@ async fn speak(
                 if asks(bytes, &cluster, id) && is_due(&mut answered, ANSWER_EVERY) {
                     let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
                     let answer = |index| answer(&cluster, &shared.node, port, &named(index));
-                    say(socket, &interfaces(), answer).await;
+                    send(socket, &interfaces(), answer).await;
                 }
             }
         }
@@ -139,51 +127,6 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
         *last = Some(Instant::now());
     }
     is_due
-}
-
-/// A socket beside those of others, for the port is everybody's.
-fn open() -> io::Result<UdpSocket> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let of =
-        |family| rustix::net::socket_with(family, SocketType::DGRAM, flags, Some(ipproto::UDP));
-    let (socket, is_v4) = match of(AddressFamily::INET6) {
-        // A kernel without IPv6.
-        Err(Errno::AFNOSUPPORT) => (of(AddressFamily::INET)?, true),
-        socket => (socket?, false),
-    };
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    sockopt::set_socket_reuseport(&socket, true)?;
-    sockopt::set_ip_multicast_ttl(&socket, HOPS)?;
-    if is_v4 {
-        rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?;
-    } else {
-        sockopt::set_ipv6_v6only(&socket, false)?;
-        sockopt::set_ipv6_multicast_hops(&socket, HOPS)?;
-        let all = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, PORT, 0, 0);
-        rustix::net::bind(&socket, &all)?;
-    }
-    std::net::UdpSocket::from(socket).try_into()
-}
-
-/// The interfaces that other machines may be behind: not the loopback, and not
-/// those of containers.
-pub(super) fn interfaces() -> Vec<u32> {
-    // Lists what can do multicast, in the network namespace of this process.
-    let text = std::fs::read_to_string("/proc/self/net/igmp").unwrap_or_default();
-    listed(&text)
-}
-
-fn listed(text: &str) -> Vec<u32> {
-    let of_line = |line: &str| {
-        let mut words = line.split_whitespace();
-        let index = words.next()?.parse().ok()?;
-        let name = words.next()?.trim_end_matches(':');
-        let is_inside = name == "lo" || name.starts_with("veth") || name.starts_with("br-");
-        (!is_inside).then_some(index)
-    };
-    // Below each interface its groups follow, indented.
-    let lines = text.lines().filter(|line| !line.starts_with([' ', '\t']));
-    lines.filter_map(of_line).take(INTERFACES_MAX).collect()
 }
 
 /// Addresses of an interface that other nodes can be told.
@@ -204,41 +147,6 @@ fn addresses(text: &str, index: u32) -> Vec<Ipv6Addr> {
         is_told.then_some(Ipv6Addr::from_bits(address))
     };
     text.lines().filter_map(of_line).take(NAMED_MAX).collect()
-}
-
-/// Listens on these; again is no harm.
-fn join(socket: &UdpSocket, interfaces: &[u32]) {
-    let any = Ipv4Addr::UNSPECIFIED;
-    for index in interfaces {
-        let _ = sockopt::set_ip_add_membership_with_ifindex(socket, &GROUP, &any, *index);
-        let _ = sockopt::set_ipv6_add_membership(socket, &GROUP_V6, *index);
-    }
-}
-
-/// Says on each interface what is to be said there, in both families: one may
-/// have no address, and then nothing leaves in it.
-async fn say(socket: &UdpSocket, interfaces: &[u32], packet: impl Fn(u32) -> Option<Vec<u8>>) {
-    // Interfaces come and go with the cables.
-    join(socket, interfaces);
-    let any = Ipv4Addr::UNSPECIFIED;
-    let is_v4 = socket.local_addr().is_ok_and(|addr| addr.is_ipv4());
-    let to_v4: IpAddr = match is_v4 {
-        true => GROUP.into(),
-        false => GROUP.to_ipv6_mapped().into(),
-    };
-    for index in interfaces {
-        let Some(packet) = packet(*index) else {
-            continue;
-        };
-        let chosen = sockopt::set_ip_multicast_if_with_ifindex(socket, &GROUP, &any, *index);
-        if chosen.is_ok() {
-            let _ = socket.send_to(&packet, (to_v4, PORT)).await;
-        }
-        if !is_v4 {
-            let group = SocketAddrV6::new(GROUP_V6, PORT, 0, *index);
-            let _ = socket.send_to(&packet, group).await;
-        }
-    }
 }
 
 fn service(cluster: &ClusterId) -> String {
@@ -284,23 +192,6 @@ fn answer(
         packet.answers.push(record);
     }
     packet.build_bytes_vec_compressed().ok()
-}
-
-/// `None`: nothing that can be read. What the header counts is looked at first,
-/// for memory is reserved by it: twelve bytes may announce 65,535 records.
-fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
-    /// The root's name, a type and a class.
-    const QUESTION_BYTES_MIN: usize = 5;
-    /// The same, how long it is kept, and a length.
-    const RECORD_BYTES_MIN: usize = 11;
-    let count = |at: usize| {
-        let bytes = bytes.get(at..at + 2)?;
-        Some(usize::from(u16::from_be_bytes(bytes.try_into().ok()?)))
-    };
-    let records = count(6)? + count(8)? + count(10)?;
-    let least = count(4)? * QUESTION_BYTES_MIN + records * RECORD_BYTES_MIN;
-    let fits = least <= bytes.len();
-    fits.then(|| Packet::parse(bytes).ok()).flatten()
 }
 
 /// Whether somebody else asks for the members of this cluster.
@@ -379,6 +270,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mdns::listed;
 
     #[test]
     fn what_is_asked_is_answered_and_understood_in_one_cluster_only() {

@@ -29,6 +29,7 @@
 
 mod accept;
 mod dial;
+mod floor;
 mod frame;
 mod frames;
 mod join;
@@ -166,7 +167,7 @@ impl Transport {
         transport.present(member)?;
         crate::threads::spawn(accept::run(shared.clone())).detach();
         crate::threads::spawn(watch::run(Arc::downgrade(&shared), settings.listen)).detach();
-        let searching = mdns::run(Arc::downgrade(&shared), losses, mdns::interfaces);
+        let searching = mdns::run(Arc::downgrade(&shared), losses, crate::mdns::interfaces);
         crate::threads::spawn(searching).detach();
         Ok(transport)
     }

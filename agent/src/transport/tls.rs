@@ -488,7 +488,9 @@ fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .max_concurrent_bidi_streams(limits::STREAMS_ANONYMOUS.into());
     match purpose {
-        Purpose::Talk => config.mtu_discovery_config(Some(width::search())),
+        Purpose::Talk => config
+            .mtu_discovery_config(Some(width::search()))
+            .congestion_controller_factory(Arc::new(super::floor::FlooredCubic)),
         Purpose::Frames => {
             let mut seldom = AckFrequencyConfig::default();
             seldom.ack_eliciting_threshold(limits::FRAMES_UNANSWERED.into());

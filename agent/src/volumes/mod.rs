@@ -231,6 +231,12 @@ impl Volumes {
         tree_size(&self.path(name))
     }
 
+    /// Returns the host directory that a volume binds (`o=bind`), if it does.
+    pub(crate) fn bound_directory(&self, name: &str) -> Option<PathBuf> {
+        let device = DeviceMount::parse(&self.get(name).ok()?.options).ok()??;
+        device.bound_directory()
+    }
+
     /// Mounts a volume that has driver options; nothing to do for others, or
     /// when it is mounted already.
     pub(crate) fn mount(&self, name: &str) -> Result<()> {

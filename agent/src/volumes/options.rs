@@ -5,8 +5,8 @@ use rustix::mount::MountFlags;
 use skep_control::model::Labels;
 use std::ffi::CString;
 use std::io;
-use std::net::{IpAddr, ToSocketAddrs};
-use std::path::Path;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 /// What `--opt type=… --opt device=… --opt o=…` asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +41,10 @@ const FLAGS: &[(&str, MountFlags, bool)] = &[
 ];
 
 impl DeviceMount {
+    pub(super) fn bound_directory(&self) -> Option<PathBuf> {
+        (self.flags & MountFlags::BIND.bits() != 0).then(|| PathBuf::from(&self.source))
+    }
+
     /// `None` for a plain folder.
     pub(super) fn parse(options: &Labels) -> Result<Option<Self>, Error> {
         if options.is_empty() {
@@ -135,9 +139,8 @@ fn resolve(name: &str) -> Result<IpAddr, String> {
     }
     let wrong =
         |why: &str| format!("error resolving passed in network volume address: {name}: {why}");
-    let found = (name, 0).to_socket_addrs();
-    let mut found = found.map_err(|e| wrong(&e.to_string()))?;
-    let address = found.next().ok_or_else(|| wrong("no such host"))?;
+    let found = crate::lookup::host(name, 0).map_err(|e| wrong(&e.to_string()))?;
+    let address = found.first().ok_or_else(|| wrong("no such host"))?;
     Ok(address.ip())
 }
 

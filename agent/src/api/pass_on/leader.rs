@@ -5,7 +5,6 @@
 //! second or so: requests wait for it rather than fail.
 
 use super::tunnel::{self, Answered, Failed, Head};
-use crate::api::body::RequestBody;
 use crate::api::call::{Asked, JSON_BYTES_MAX, Origin, whole};
 use crate::api::reply::{self, Reply};
 use crate::api::router::Handler;
@@ -16,13 +15,10 @@ use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use serde_json::Value;
 use skep_control::engine::Contact;
-use skep_control::view::LOCKED;
+use skep_control::refusal::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use smol::future::FutureExt as _;
 use std::time::{Duration, Instant};
 
-/// A request waits so long for a leader: an election takes 1.5 s at most, and
-/// a manager that lost its quorum takes as long to notice.
-const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 /// What this node can do without waits for the leader so long, no longer.
 const FETCH_PATIENCE: Duration = Duration::from_millis(500);
 /// The answer to that begins by then.
@@ -37,9 +33,6 @@ const SENDS_MAX: u32 = 2;
 /// In a refusal of a node that does not lead: nothing was done.
 const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
-const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers \
-     are online. Make sure more than half of the managers are online.";
-
 /// Where a request is to go, once that is known.
 enum Way {
     /// This node answers: it leads, or is in no swarm and says so.
@@ -50,25 +43,39 @@ enum Way {
 /// How long a request may wait, for what.
 #[derive(Clone, Copy)]
 struct Patience {
-    leader: Duration,
+    /// `None`: as long as [`Backend::leader_wait`] says.
+    leader: Option<Duration>,
     answer: Duration,
 }
 
-/// Of a request that only the leader can answer.
+impl Patience {
+    /// Returns when a wait for a leader that `began` then ends. That moves later
+    /// when this node learns, meanwhile, that links stall.
+    async fn deadline<B: Backend>(self, node: &B, began: Instant) -> Instant {
+        match self.leader {
+            Some(patience) => began + patience,
+            None => began + node.leader_wait().await,
+        }
+    }
+}
+
+/// The patience of a request that only the leader can answer.
 const LONG: Patience = Patience {
-    leader: LEADER_PATIENCE,
+    leader: None,
     answer: ANSWER_PATIENCE,
 };
+
 /// Of one that only adds to what is known here.
 const SHORT: Patience = Patience {
-    leader: FETCH_PATIENCE,
+    leader: Some(FETCH_PATIENCE),
     answer: FETCH_ANSWER_PATIENCE,
 };
 
 /// Looks for a leader until a moment.
 struct Search<'a, B> {
     node: &'a B,
-    until: Instant,
+    began: Instant,
+    patience: Patience,
     /// Whether this node's own lead must be certain.
     confirm: bool,
     /// Others are not asked for another node.
@@ -79,7 +86,8 @@ impl<'a, B: Backend> Search<'a, B> {
     fn new(node: &'a B, method: &Method, origin: Origin, patience: Patience) -> Self {
         Self {
             node,
-            until: Instant::now() + patience.leader,
+            began: Instant::now(),
+            patience,
             confirm: is_safe(method),
             only_here: origin.is_node(),
         }
@@ -105,17 +113,26 @@ impl<'a, B: Backend> Search<'a, B> {
                 Leadership::At(leader) if !self.only_here => return Ok(Way::At(leader)),
                 Leadership::Here | Leadership::At(_) | Leadership::Unknown => {}
             }
-            if self.only_here || Instant::now() >= self.until {
-                return Err(Error::unavailable(NO_LEADER));
+            if self.only_here || self.is_over().await {
+                // This manager may be unable to lead because of its disk.
+                let trouble = self.node.disk_trouble().await;
+                return Err(Error::unavailable(match trouble {
+                    Some(trouble) => format!("{NO_LEADER} On this node: {trouble}"),
+                    None => NO_LEADER.to_owned(),
+                }));
             }
             smol::Timer::after(LOOK_PAUSE).await;
         }
     }
 
+    async fn is_over(&self) -> bool {
+        Instant::now() >= self.patience.deadline(self.node, self.began).await
+    }
+
     async fn is_confirmed(&self) -> bool {
         let confirmed = async { self.node.barrier().await.is_ok() };
         let late = async {
-            smol::Timer::at(self.until).await;
+            smol::Timer::at(self.patience.deadline(self.node, self.began).await).await;
             false
         };
         confirmed.or(late).await
@@ -123,7 +140,7 @@ impl<'a, B: Backend> Search<'a, B> {
 
     /// After a failure that allows another try.
     async fn pause(&self, failed: Error) -> Result<()> {
-        if Instant::now() >= self.until {
+        if self.is_over().await {
             return Err(failed);
         }
         smol::Timer::after(LOOK_PAUSE).await;
@@ -149,21 +166,33 @@ pub(super) async fn answer<B: Backend>(
         headers: asked.head.headers.clone(),
     };
     let origin = asked.origin;
-    match find(&node, origin, &head, &body, LONG).await {
-        Ok(Some(answered)) => Ok(answered.into_reply(None)),
-        Ok(None) => {
-            asked.body = RequestBody::read(body);
-            handler(asked.into_call(node)).await
+    let search = Search::new(&node, &head.method, origin, LONG);
+    // Nothing was done when the loop ends with an error, or goes round.
+    let error = loop {
+        match find(&node, origin, &head, &body, LONG).await {
+            Ok(Some(answered)) => return Ok(answered.into_reply(None)),
+            Ok(None) => {}
+            Err(error) => break error,
         }
-        Err(error) if origin.is_node() => {
-            let mut reply = reply::failure(&error);
-            reply
-                .headers_mut()
-                .insert(NOT_LEADING, HeaderValue::from_static("true"));
-            Ok(reply)
+        match handler(asked.with_body(body.clone()).into_call(node.clone())).await {
+            Err(error) if !is_for_lack_of_leader(&error) => return Err(error),
+            Err(error) if origin.is_node() || search.is_over().await => break error,
+            Err(_) => drop(smol::Timer::after(LOOK_PAUSE).await),
+            Ok(reply) => return Ok(reply),
         }
-        Err(error) => Err(error),
+    };
+    if !origin.is_node() {
+        return Err(error);
     }
+    let mut reply = reply::failure(&error);
+    let headers = reply.headers_mut();
+    headers.insert(NOT_LEADING, HeaderValue::from_static("true"));
+    Ok(reply)
+}
+
+/// Returns whether this node lost its leadership before a request had any effect.
+fn is_for_lack_of_leader(error: &Error) -> bool {
+    error.message == NO_LEADER || error.message.starts_with(NOT_THE_LEADER)
 }
 
 /// The leader's answer; `None`: it is this node's to give.
@@ -202,7 +231,7 @@ async fn find<B: Backend>(
                     return Err(error.within(NO_LEADER));
                 }
                 // It took its time to be lost; the next one has its own.
-                search.until = Instant::now() + patience.leader;
+                search.began = Instant::now();
                 search.pause(error).await?;
             }
         }

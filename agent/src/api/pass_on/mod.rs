@@ -27,8 +27,18 @@ use crate::backend::Backend;
 use crate::error::{Error, Result};
 use hyper::Method;
 
-const NOT_FOR_WORKERS: &str = "this node does nothing for clients of workers \
-                               (--no-worker-requests): ask at a manager's own socket";
+/// What a worker with access `read` may GET.
+const READABLE: [&str; 9] = [
+    "/events",
+    "/nodes",
+    "/nodes/{id}",
+    "/services",
+    "/services/{id}",
+    "/skep/v1/networks",
+    "/swarm",
+    "/tasks",
+    "/tasks/{id}",
+];
 
 /// Answers here, or has it answered.
 pub(super) async fn answer<B: Backend>(
@@ -37,9 +47,7 @@ pub(super) async fn answer<B: Backend>(
     found: Found<B>,
     asked: Asked,
 ) -> Result<Reply> {
-    if asked.origin == Origin::Limited && !is_for_containers(&asked) {
-        return Err(Error::forbidden(NOT_FOR_WORKERS));
-    }
+    check_access(&asked, found.pattern)?;
     let Found { handler, place, .. } = found;
     match place {
         Place::Here if asked.origin.is_node() => Err(Error::forbidden(format!(
@@ -53,6 +61,23 @@ pub(super) async fn answer<B: Backend>(
         Place::NewExec => container::new_exec(node, execs, handler, asked).await,
         Place::Exec => container::exec(node, execs, handler, asked).await,
     }
+}
+
+/// Refuses what the swarm's worker access does not allow.
+fn check_access(asked: &Asked, pattern: &str) -> Result<()> {
+    let is_readable = asked.head.method == Method::GET && READABLE.contains(&pattern);
+    let setting = match asked.origin {
+        _ if is_for_containers(asked) => return Ok(()),
+        Origin::Client | Origin::Peer => return Ok(()),
+        Origin::Reader if is_readable => return Ok(()),
+        Origin::Reader => "--worker-access read",
+        Origin::Limited => "--worker-access none, or --no-worker-requests",
+    };
+    Err(Error::forbidden(format!(
+        "{} {} is refused for clients of workers ({setting}): ask at a manager's own socket",
+        asked.head.method,
+        asked.head.uri.path()
+    )))
 }
 
 /// What a worker needs for containers of its own: the swarm's networks, and

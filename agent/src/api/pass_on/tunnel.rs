@@ -124,14 +124,13 @@ pub(super) async fn ask<B: Backend>(
     to: &Contact,
     request: Request<Body>,
     patience: Option<Duration>,
+    pings_first: bool,
 ) -> Result<Answered, Failed> {
     let stream = node.dial(to).await.map_err(Failed::Unreached)?;
     let place = format!("node {} at {}", to.node, to.addr);
-    let lost = |error: hyper::Error| {
-        Failed::Lost(Error::unavailable(format!(
-            "{place} did not answer: {error}"
-        )))
-    };
+    let failure =
+        |error: hyper::Error| Error::unavailable(format!("{place} did not answer: {error}"));
+    let lost = |error| Failed::Lost(failure(error));
     let shaken = http1::handshake(FuturesIo::new(stream)).await;
     let (mut sender, connection) = shaken.map_err(lost)?;
     let connection = crate::threads::spawn(async move {
@@ -139,7 +138,14 @@ pub(super) async fn ask<B: Backend>(
             log::debug!("connection to another node: {error}");
         }
     });
-    let answer = async { sender.send_request(request).await.map_err(lost) };
+    let answer = async {
+        if pings_first {
+            ping(&mut sender)
+                .await
+                .map_err(|e| Failed::Unreached(failure(e)))?;
+        }
+        sender.send_request(request).await.map_err(lost)
+    };
     let late = async {
         match patience {
             None => std::future::pending::<()>().await,
@@ -156,6 +162,19 @@ pub(super) async fn ask<B: Backend>(
     })
 }
 
+/// Makes one round trip without any effect. Any answer will do.
+async fn ping(sender: &mut http1::SendRequest<Body>) -> hyper::Result<()> {
+    let head = Head {
+        method: Method::HEAD,
+        uri: Uri::from_static("/_ping"),
+        headers: HeaderMap::new(),
+    };
+    sender
+        .send_request(head.request(Body::Whole(None), false))
+        .await?;
+    sender.ready().await
+}
+
 /// Passes a client's request on; `body` goes with it.
 pub(super) async fn pass<B: Backend>(
     node: &B,
@@ -165,11 +184,14 @@ pub(super) async fn pass<B: Backend>(
     upgrade: Option<OnUpgrade>,
 ) -> Result<Reply> {
     let request = head.request(body, upgrade.is_some());
-    let answered = ask(node, to, request, None).await?;
+    let answered = ask(node, to, request, None, false).await?;
     Ok(answered.into_reply(upgrade))
 }
 
 /// The same for a request of which everything is known: it can be sent again.
+///
+/// A write follows a ping on the same stream. A leader that is dead or stalled then
+/// fails the ping, which can be retried at the next one, and never gets the write.
 pub(super) async fn send<B: Backend>(
     node: &B,
     to: &Contact,
@@ -178,7 +200,7 @@ pub(super) async fn send<B: Backend>(
     patience: Duration,
 ) -> Result<Answered, Failed> {
     let request = head.request(whole(body.clone()), false);
-    ask(node, to, request, Some(patience)).await
+    ask(node, to, request, Some(patience), !head.method.is_safe()).await
 }
 
 /// Gets something of another node in this node's own name, for at most

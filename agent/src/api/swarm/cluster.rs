@@ -1,7 +1,7 @@
 //! `/swarm`: the cluster as a whole, coming and going.
 
 use super::{add_meta, read, value_of};
-use crate::api::call::{Call, Origin};
+use crate::api::call::Call;
 use crate::api::reply::{self, Reply, empty};
 use crate::api::router::{Place, Router};
 use crate::api::shape::without_empty;
@@ -29,7 +29,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let cluster = read(&call.node, |view| view.managed().cloned()).await?;
     let mut value = cluster_json(&cluster, &call.node.tls(&cluster));
-    let may_join = call.origin != Origin::Limited;
+    let may_join = call.origin.is_trusted();
     if let Some(members) = value.as_object_mut().filter(|_| may_join) {
         let tokens = json!({"Worker": cluster.worker_token, "Manager": cluster.manager_token});
         members.insert("JoinTokens".into(), tokens);

@@ -73,9 +73,10 @@ async fn list<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
                 && filters.labels("label", &file.spec.labels)
         };
         let files = view.state().files(kind).filter(is_wanted);
-        Ok(files.map(as_json).collect::<Vec<_>>())
+        Ok(files.cloned().collect::<Vec<_>>())
     });
-    Ok(reply::json(&files.await?))
+    let files = files.await?.into_iter();
+    Ok(reply::json_list(files.map(|file| as_json(&file))))
 }
 
 async fn inspect<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {

@@ -7,6 +7,7 @@ mod cluster;
 mod files;
 mod logs;
 mod nodes;
+mod redact;
 mod said;
 mod services;
 mod spec;

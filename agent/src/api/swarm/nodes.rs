@@ -59,9 +59,8 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             .collect::<Vec<_>>())
     })
     .await?;
-    Ok(reply::json(
-        &members.iter().map(member_json).collect::<Vec<_>>(),
-    ))
+    let members = members.into_iter();
+    Ok(reply::json_list(members.map(|member| member_json(&member))))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {

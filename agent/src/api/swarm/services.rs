@@ -37,17 +37,18 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             .collect())
     })
     .await?;
-    let services: Vec<Value> = services
-        .iter()
-        .map(|(service, counts)| {
-            let mut value = service_json(service);
-            if let (Some(counts), Some(members)) = (counts, value.as_object_mut()) {
-                members.insert("ServiceStatus".into(), counts_json(*counts));
-            }
-            value
-        })
-        .collect();
-    Ok(reply::json(&services))
+    let is_trusted = call.origin.is_trusted();
+    let services = services.into_iter().map(move |(mut service, counts)| {
+        if !is_trusted {
+            super::redact::service(&mut service);
+        }
+        let mut value = service_json(&service);
+        if let (Some(counts), Some(members)) = (counts, value.as_object_mut()) {
+            members.insert("ServiceStatus".into(), counts_json(counts));
+        }
+        value
+    });
+    Ok(reply::json_list(services))
 }
 
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
@@ -105,6 +106,9 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         view.state().find_service(&id).cloned()
     })
     .await?;
+    if !call.origin.is_trusted() {
+        super::redact::service(&mut service);
+    }
     if call.query.flag("insertDefaults") {
         service.spec = with_defaults(service.spec);
     }

@@ -2,7 +2,7 @@
 
 use super::spec::{port_json, task_json};
 use super::{add_meta, read, value_of};
-use crate::api::call::Call;
+use crate::api::call::{Call, Origin};
 use crate::api::filters::Filters;
 use crate::api::reply::{self, Reply};
 use crate::api::router::Router;
@@ -12,7 +12,7 @@ use crate::error::Result;
 use serde_json::{Value, json};
 use skep_control::engine::View;
 use skep_control::model::{Network, NetworkId, NodeId, ServiceId, Task, TaskStatus};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
     "_up-to-date",
@@ -59,17 +59,19 @@ impl Found {
         let ids = tasks
             .iter()
             .flat_map(|task| task.addresses.iter().map(|a| &a.network));
-        let networks = ids
+        let networks = BTreeSet::from_iter(ids)
+            .into_iter()
             .filter_map(|id| Some((id.clone(), view.state().network(id)?.clone())))
             .collect();
         Self { tasks, networks }
     }
 
-    fn json(&self) -> Vec<Value> {
-        self.tasks
-            .iter()
-            .map(|task| task_object(task, &self.networks))
-            .collect()
+    fn into_json(mut self, origin: Origin) -> impl Iterator<Item = Value> {
+        if !origin.is_trusted() {
+            super::redact::tasks(&mut self.tasks);
+        }
+        let tasks = self.tasks.into_iter();
+        tasks.map(move |task| task_object(&task, &self.networks))
     }
 }
 
@@ -79,12 +81,15 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let up_to_date = filters.flag("_up-to-date")?;
     let found = read(&call.node, move |view| {
         let lookup = Lookup::new(&view, &filters);
-        let mut tasks = view.tasks();
+        let mut tasks = match (&lookup.services[..], filters.values("service")) {
+            ([service], [_]) => view.tasks_of(service),
+            _ => view.tasks(),
+        };
         tasks.retain(|task| lookup.is_wanted(&view, &filters, up_to_date, task));
         Ok(Found::of(&view, tasks))
     })
     .await?;
-    Ok(reply::json(&found.json()))
+    Ok(reply::json_list(found.into_json(call.origin)))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -93,7 +98,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok(Found::of(&view, vec![view.find_task(&id)?]))
     })
     .await?;
-    Ok(reply::json(&found.json().pop()))
+    Ok(reply::json(&found.into_json(call.origin).next()))
 }
 
 /// The ids of the services and nodes that the filters name.

@@ -2,7 +2,8 @@
 //!
 //! A node that lost power says nothing, and its connection looks well for
 //! seconds. That another one leads is known sooner: a request to the leader
-//! that was not answered yet ends then, for it never will be.
+//! that was not answered yet ends then. A stream on which it has answered once is
+//! kept: after a stall, a former leader still reports what became of a write.
 
 use super::Swarm;
 use crate::backend::Duplex;

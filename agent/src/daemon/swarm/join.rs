@@ -14,7 +14,7 @@ use skep_control::model::{Availability, NodeRole};
 use smol::Task;
 use smol::channel::{Sender, bounded};
 use smol::future::FutureExt as _;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Docker's: how long `swarm join` waits.
@@ -95,8 +95,11 @@ impl Swarm {
         let (told, outcome) = bounded(1);
         {
             let mut joining = lock(&self.0.joining);
-            if joining.is_pending() {
-                return Err(already());
+            if let Joining::Pending { managers, .. } = &*joining {
+                let (already, managers) = (already().message, managers.join(", "));
+                return Err(Error::unavailable(format!(
+                    "{already} It is still trying to join at {managers}."
+                )));
             }
             let managers = plan.remotes.clone();
             let task = crate::threads::spawn(self.clone().come_in(plan, told));
@@ -287,7 +290,7 @@ async fn resolve(remote: &str, port: u16) -> Result<Vec<SocketAddr>> {
         (false, Err(_)) => format!("{remote}:{port}"),
     };
     // Not smol's: its threads do not come back where the system once refused one.
-    let found = crate::threads::unblock(move || named.to_socket_addrs().map(Vec::from_iter)).await;
+    let found = crate::threads::unblock(move || crate::lookup::address(&named)).await;
     found.map_err(|e| Error::unavailable(format!("{remote}: {e}")))
 }
 

@@ -47,7 +47,7 @@ use crate::error::{Error, Result};
 use crate::identity::{Identity, Membership};
 use crate::network::Ferries;
 use skep_control::engine::{Input, Trust};
-use skep_control::model::NodeDescription;
+use skep_control::model::{Labels, NodeDescription};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -59,8 +59,8 @@ pub(super) struct Shared {
     flags: Flags,
     spine: Spine,
     about: NodeDescription,
-    /// Below `/dev`, as it is told.
-    devices: Mutex<String>,
+    /// The engine labels that the agent measured last.
+    labels: Mutex<Labels>,
     identity: Mutex<Identity>,
     /// Held by who changes its secrets, and taken before it.
     secrets: Mutex<()>,
@@ -109,8 +109,11 @@ impl Swarm {
         let swarm = Self(Arc::new(Shared {
             flags: flags.clone(),
             spine,
+            labels: Mutex::new(super::labels::measure(
+                &flags.run_dir,
+                about.resources.memory_bytes,
+            )),
             about,
-            devices: Mutex::new(super::devices::there()),
             identity: Mutex::new(identity),
             secrets: Mutex::default(),
             port: Mutex::default(),

@@ -10,6 +10,7 @@ use crate::identity::Membership;
 use crate::transport::{Event, Settings, Transport};
 use skep_control::engine::{Datagram, Input, Send, Trust};
 use skep_control::model::NodeRole;
+use skep_control::model::WorkerAccess;
 use smol::Task;
 use smol::channel::{Receiver, bounded};
 use std::collections::BTreeMap;
@@ -150,17 +151,38 @@ impl Swarm {
     }
 }
 
+impl Swarm {
+    /// Returns what workers may ask of this node.
+    pub(super) async fn worker_access(&self) -> WorkerAccess {
+        match self.0.flags.no_worker_requests {
+            true => WorkerAccess::None,
+            false => self.0.spine.view(|view| view.worker_access()).await,
+        }
+    }
+
+    async fn role_of(&self, peer: &skep_control::engine::Peer) -> NodeRole {
+        let (node, role) = (peer.node.clone(), peer.role);
+        self.0
+            .spine
+            .view(move |view| view.role_of(&node, role))
+            .await
+    }
+}
+
 /// Leads events to whom they are for.
 async fn pump(swarm: Swarm, events: Receiver<Event>) {
     while let Ok(event) = events.recv().await {
         match event {
             Event::Heard(heard) => swarm.tell(Input::Heard(heard)).await,
             Event::Api { from, stream } => {
-                let is_worker = from.role == NodeRole::Worker;
+                let access = match swarm.role_of(&from).await {
+                    NodeRole::Manager => WorkerAccess::Full,
+                    NodeRole::Worker => swarm.worker_access().await,
+                };
                 let stream = PeerStream {
                     node: from.node.clone(),
                     stream: Box::new(stream),
-                    is_limited: is_worker && swarm.0.flags.no_worker_requests,
+                    access,
                 };
                 // Too many wait already: this one is told by its stream's end,
                 // and nothing else waits behind it.
@@ -174,7 +196,8 @@ async fn pump(swarm: Swarm, events: Receiver<Event>) {
             Event::File { from, stream } => {
                 crate::threads::spawn(swarm.clone().give_file(from.node, stream)).detach();
             }
-            Event::Image { from, stream } => {
+            Event::Image { mut from, stream } => {
+                from.role = swarm.role_of(&from).await;
                 crate::threads::spawn(swarm.clone().give_image(from, stream)).detach();
             }
             Event::Join { from, ask, reply } => {

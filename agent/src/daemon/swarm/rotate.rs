@@ -6,7 +6,7 @@
 //! has heard of the new authority believes it when it is back: as in Swarm, the
 //! old authority signs the new one's key first, and every node shows that.
 
-use super::super::devices;
+use super::super::labels;
 use super::certify::{Tables, tables};
 use super::sign::authority;
 use super::{Swarm, lock};
@@ -141,8 +141,12 @@ impl Swarm {
     /// What this node says of itself now.
     pub(in super::super) fn about(&self) -> NodeDescription {
         let mut about = self.0.about.clone();
-        let devices = lock(&self.0.devices).clone();
-        about.engine.labels.insert(DEVICES_LABEL.into(), devices);
+        for (key, value) in lock(&self.0.labels).clone() {
+            // The operator's labels override those that are measured, but for devices.
+            if key == DEVICES_LABEL || !about.engine.labels.contains_key(&key) {
+                about.engine.labels.insert(key, value);
+            }
+        }
         if let Some(member) = lock(&self.0.identity).member() {
             match tls(&member.ca_certs_pem, &member.chain_pem) {
                 Ok(tls) => about.tls = tls,
@@ -152,10 +156,14 @@ impl Swarm {
         about
     }
 
-    /// Says it when something was plugged in or out.
-    pub(in super::super) async fn look_at_devices(&self) {
-        let now = crate::threads::unblock(devices::there).await;
-        let before = std::mem::replace(&mut *lock(&self.0.devices), now.clone());
+    /// Measures the node's labels again, and reports a change.
+    pub(in super::super) async fn measure_labels(&self) {
+        let (run_dir, memory) = (
+            self.0.flags.run_dir.clone(),
+            self.0.about.resources.memory_bytes,
+        );
+        let now = crate::threads::unblock(move || labels::measure(&run_dir, memory)).await;
+        let before = std::mem::replace(&mut *lock(&self.0.labels), now.clone());
         if before != now {
             self.describe().await;
         }

@@ -3,6 +3,7 @@
 mod stub;
 
 use crate::backend::{Leadership, PeerStream};
+use skep_control::model::WorkerAccess;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use std::time::{Duration, Instant};
 use stub::{Door, Street, Stub, ask, connect, contact, say};
@@ -102,6 +103,21 @@ fn a_change_of_leaders_is_waited_for() {
 }
 
 #[test]
+fn a_write_that_a_dead_leader_never_got_goes_to_the_next_one() {
+    smol::future::block_on(async {
+        let (street, one, two) = two();
+        street.lock().unwrap().insert("n2".into(), Door::Dead);
+        let socket = one.serve();
+        let elected = async {
+            smol::Timer::after(Duration::from_millis(200)).await;
+            two.serve();
+        };
+        let (answer, ()) = smol::future::zip(ask(&socket, PRUNE, ""), elected).await;
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    });
+}
+
+#[test]
 fn what_may_have_been_done_is_not_done_again() {
     smol::future::block_on(async {
         let (street, one, two) = two();
@@ -166,7 +182,11 @@ fn another_node_gets_only_what_is_the_swarms() {
             let stream = PeerStream {
                 node: "n1".into(),
                 stream: Box::new(other),
-                is_limited,
+                access: if is_limited {
+                    WorkerAccess::None
+                } else {
+                    WorkerAccess::Full
+                },
             };
             assert!(door.send(stream).await.is_ok());
             let head = format!("{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");

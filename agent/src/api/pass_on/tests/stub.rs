@@ -5,6 +5,7 @@ use crate::api::Server;
 use crate::backend::*;
 use crate::error::{Error, Result};
 use skep_control::engine::{Answer, Config, Contact, Engine, LogKey, Recovered, Request, View};
+use skep_control::model::WorkerAccess;
 use skep_control::model::{
     Cluster, ContainerCreate, ContainerId, EndpointSettings, Millis, NetworkId, NetworkSpec,
     TlsDescription, WallTime,
@@ -26,6 +27,8 @@ pub(super) enum Door {
     Open(Sender<PeerStream>),
     /// Takes what is sent and says nothing.
     Cut,
+    /// Answers not even a ping.
+    Dead,
 }
 
 #[derive(Clone)]
@@ -149,6 +152,14 @@ impl Backend for Stub {
     async fn leader(&self) -> Leadership {
         self.said().leader.clone().unwrap()
     }
+    async fn leader_wait(&self) -> std::time::Duration {
+        std::time::Duration::from_secs(3)
+    }
+
+    async fn disk_trouble(&self) -> Option<String> {
+        None
+    }
+
     async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
         let door = self.0.street.lock().unwrap().get(to.node.as_str()).cloned();
         let (own, other) = UnixStream::pair().unwrap();
@@ -158,14 +169,19 @@ impl Backend for Stub {
                 let stream = PeerStream {
                     node: self.0.name.as_str().into(),
                     stream: Box::new(other),
-                    is_limited: false,
+                    access: WorkerAccess::Full,
                 };
                 assert!(door.send(stream).await.is_ok());
             }
-            Some(Door::Cut) => {
+            Some(door @ (Door::Cut | Door::Dead)) => {
                 let mut other = other;
                 crate::threads::spawn(async move {
-                    let _ = other.read(&mut [0; 64]).await;
+                    let mut request = [0; 512];
+                    let _ = other.read(&mut request).await;
+                    if matches!(door, Door::Cut) && request.starts_with(b"HEAD") {
+                        let _ = other.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
+                        let _ = other.read(&mut request).await;
+                    }
                 })
                 .detach();
             }

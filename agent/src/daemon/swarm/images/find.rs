@@ -7,6 +7,7 @@ use crate::error::{Error, Result};
 use serde::de::DeserializeOwned;
 use skep_control::engine::{Contact, View};
 use skep_control::model::NodeId;
+use skep_control::model::WorkerAccess;
 use skep_control::share::keeper;
 use skep_control::wire::Kind;
 use skep_images::{Digest, Distribution, Reference, unpacked};
@@ -44,7 +45,7 @@ impl Swarm {
             .view(|view| (view.is_manager(), up(view)))
             .await;
         // Else a stolen worker would say what all others run under a name.
-        let doubts_workers = self.0.flags.no_worker_requests;
+        let doubts_workers = self.worker_access().await != WorkerAccess::Full;
         let asked = match is_manager && !doubts_workers {
             true => others,
             false => self.0.spine.view(managers).await,
@@ -64,7 +65,7 @@ impl Swarm {
             let message = match is_manager {
                 true if doubts_workers => {
                     format!(
-                        "{absent}: no manager has it, and --no-worker-requests has no worker asked"
+                        "{absent}: no manager has it, and workers are not asked while their access is restricted"
                     )
                 }
                 true if asked.is_empty() => absent,

@@ -22,6 +22,7 @@ use super::{Images, lock};
 use crate::daemon::spine::monotonic;
 use crate::transport::Stream;
 use skep_control::engine::{Contact, View};
+use skep_control::model::WorkerAccess;
 use skep_control::model::{Millis, NodeId, NodeRole};
 use skep_control::wire::{Kind, Peer};
 use skep_images::{Digest, Reference, named_in};
@@ -167,7 +168,9 @@ impl Swarm {
                     }
                     until
                 }
-                None if !self.0.flags.no_worker_requests => monotonic().plus(DOUBTED_MS),
+                None if self.worker_access().await == WorkerAccess::Full => {
+                    monotonic().plus(DOUBTED_MS)
+                }
                 _ => {
                     log::debug!(
                         "node {node} is not given {blob}: no manager says that it needs it"
@@ -318,7 +321,7 @@ impl Swarm {
         stream: &mut Stream,
     ) -> io::Result<()> {
         let is_manager = self.0.spine.view(|view| view.is_manager()).await;
-        if !is_manager || self.0.flags.no_worker_requests {
+        if !is_manager || self.worker_access().await != WorkerAccess::Full {
             return within(ANSWER, say(stream, &false)).await;
         }
         log::info!("node {to} may fetch layer {layer} for a bundle");

@@ -4,20 +4,19 @@
 //! agent cannot know of itself, this machine's kernel is looked at: the one
 //! command that does, and only when the node is reached by its socket.
 
-use std::fs;
+mod machine;
+
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::path::Path;
-
-use rustix::fs::StatVfsMountFlags;
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{self, Exit, Outcome};
 use crate::cli::host::Host;
 use crate::cli::http::Fault;
 use crate::cli::json::Value;
+use crate::cli::table;
 use crate::cli::time::Moment;
-use crate::cli::{table, units};
+use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
 
 /// The port between nodes, unless an agent was told another.
 const PORT: u16 = 2377;
@@ -26,25 +25,6 @@ const DATA: &str = "/var/lib/skep";
 /// Before 2025 there was no skep: a clock that says so was never set. Seconds
 /// since 1970.
 const CLOCK_SET_SINCE: i64 = 1_735_689_600;
-/// With less, an image hardly fits. Bytes.
-const FREE_MIN: u64 = 500_000_000;
-/// Parts of the kernel that may be missing, and what is missing then.
-const PARTS: [(&str, State, &str); 5] = [
-    ("overlay", State::Problem, "no container can start"),
-    ("veth", State::Problem, "containers have no network"),
-    ("bridge", State::Problem, "containers have no network"),
-    (
-        "nf_tables",
-        State::Problem,
-        "no port is published, and no service found",
-    ),
-    (
-        "vxlan",
-        State::Warning,
-        "overlay networks go over QUIC, which takes more CPU",
-    ),
-];
-
 /// How something is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -79,19 +59,33 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     let host = inv.client.host();
     let is_here = matches!(host, Host::Unix(_));
     let info = inv.client.get("/info");
+    let mut is_disk_reported = false;
     match &info {
         Ok(info) => {
             let version = info.text("ServerVersion");
             found.add(State::Fine, "agent", &format!("{version} at {host}"));
             for warning in info.strings("Warnings") {
-                let warning = warning.trim_start_matches("WARNING: ");
-                found.add(State::Warning, "agent", warning);
+                match warning.strip_prefix(crate::error::DISK_WARNING) {
+                    Some(text) => {
+                        found.add(State::Problem, "disk", text);
+                        is_disk_reported = true;
+                    }
+                    None => found.add(
+                        State::Warning,
+                        "agent",
+                        warning.trim_start_matches("WARNING: "),
+                    ),
+                }
             }
             look_at_clock(&mut found, info.text("SystemTime"));
             look_at_swarm(&mut found, info);
             if info.text("Swarm.LocalNodeState") == "active" {
                 match inv.client.get("/nodes") {
-                    Ok(nodes) => look_at_nodes(&mut found, nodes.elements()),
+                    Ok(nodes) => {
+                        look_at_nodes(&mut found, nodes.elements());
+                        look_at_clocks(&mut found, nodes.elements());
+                        look_at_access(&mut found, info, nodes.elements());
+                    }
                     Err(fault) => {
                         found.add(State::Problem, "swarm", &fault.to_string());
                         // Answered without a leader, too.
@@ -106,10 +100,10 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         Err(fault) => look_for_agent(&mut found, fault, is_here),
     }
     if is_here {
-        look_at_kernel(&mut found);
-        let folder = info.as_ref().map(|info| info.text("DockerRootDir"));
-        look_at_disk(&mut found, folder.unwrap_or(DATA));
-        look_at_power(&mut found, Path::new("/sys/class/hwmon"));
+        let data_dir = info
+            .as_ref()
+            .map_or(DATA, |info| info.text("DockerRootDir"));
+        machine::check(&mut found, Some(data_dir).filter(|_| !is_disk_reported));
     }
     exit::print(&table::align(&found.text, 0, 2))?;
     match found.has_problem {
@@ -171,10 +165,13 @@ fn look_at_swarm(found: &mut Findings, info: &Value) {
         "pending" => {
             let managers = info.list("Swarm.RemoteManagers").iter();
             let managers: Vec<&str> = managers.map(|of| of.text("Addr")).collect();
-            let text = format!(
+            let mut text = format!(
                 "no manager has let this node in yet: is one on, and reached by UDP, at {}?",
                 managers.join(", ")
             );
+            if !error.is_empty() {
+                text += &format!(" The last attempt failed: {error}");
+            }
             found.add(State::Problem, "swarm", &text);
         }
         _ => found.add(State::Problem, "swarm", error),
@@ -222,6 +219,43 @@ fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
     }
 }
 
+/// Names the nodes whose clocks were only restored from disk.
+fn look_at_clocks(found: &mut Findings, nodes: &[Value]) {
+    for node in nodes {
+        if label(node, "Description.Engine.Labels", CLOCK_LABEL) == CLOCK_UNSET {
+            let name = node.text("Description.Hostname");
+            let text = format!(
+                "{name} has the time of its last shutdown, which may be long ago: set its clock, by NTP or `date -s`"
+            );
+            found.add(State::Warning, "clock", &text);
+        }
+    }
+}
+
+/// Says what workers may do. Only managers know it.
+fn look_at_access(found: &mut Findings, info: &Value, nodes: &[Value]) {
+    if !info.bool("Swarm.ControlAvailable") {
+        return;
+    }
+    let access = label(info, "Swarm.Cluster.Spec.Labels", WORKER_ACCESS_LABEL);
+    if !access.is_empty() && access != WorkerAccess::Full.as_str() {
+        return found.add(State::Fine, "access", &format!("worker access is {access}"));
+    }
+    let has_workers = nodes.iter().any(|node| node.text("Spec.Role") == "worker");
+    let state = if has_workers {
+        State::Warning
+    } else {
+        State::Fine
+    };
+    let text = "worker access is full: any worker, and anyone with the worker token, can run privileged containers on every node; `swarm update --worker-access read` or `none` ends that";
+    found.add(state, "access", text);
+}
+
+/// A label's key has dots, so it cannot be part of a path.
+fn label<'a>(object: &'a Value, path: &str, key: &str) -> &'a str {
+    object.at(path).get(key).map_or("", Value::str)
+}
+
 /// Which managers a swarm without a leader lacks, and what to do without them.
 fn look_for_managers(found: &mut Findings, managers: &[Value], heard: &[Value]) {
     let mut lost = 0;
@@ -249,76 +283,6 @@ fn look_for_managers(found: &mut Findings, managers: &[Value], heard: &[Value]) 
         let text =
             "if they never come back: `swarm init --force-new-cluster` on one manager that is left";
         found.add(State::Warning, "swarm", text);
-    }
-}
-
-fn look_at_kernel(found: &mut Findings) {
-    let release = rustix::system::uname()
-        .release()
-        .to_string_lossy()
-        .into_owned();
-    let all = Path::new("/lib/modules");
-    let read = |name: &str| fs::read_to_string(all.join(&release).join(name)).unwrap_or_default();
-    let modules = read("modules.dep") + &read("modules.builtin");
-    if modules.is_empty() {
-        // Without any modules everything may be built in.
-        if fs::read_dir(all).is_ok_and(|mut others| others.next().is_some()) {
-            let text = format!(
-                "the modules of {release}, which runs, are gone: after an upgrade of the kernel, restart the machine"
-            );
-            found.add(State::Warning, "kernel", &text);
-        }
-        return;
-    }
-    let mut is_whole = true;
-    for (name, state, lost) in PARTS {
-        if !has_module(&modules, name) && !Path::new("/sys/module").join(name).exists() {
-            found.add(state, "kernel", &format!("{release} has no {name}: {lost}"));
-            is_whole = false;
-        }
-    }
-    if is_whole {
-        found.add(State::Fine, "kernel", &release);
-    }
-}
-
-/// `kernel/fs/overlayfs/overlay.ko.xz: kernel/…` is a line of `overlay`.
-fn has_module(modules: &str, name: &str) -> bool {
-    let file = format!("/{name}.ko");
-    modules.lines().any(|line| {
-        let path = line.split(':').next().unwrap_or_default();
-        path.contains(&file)
-    })
-}
-
-/// The card under the agent's data.
-fn look_at_disk(found: &mut Findings, folder: &str) {
-    let Ok(at) = rustix::fs::statvfs(folder) else {
-        return;
-    };
-    let free = at.f_bavail.saturating_mul(at.f_frsize);
-    let size = units::human_size(free as f64);
-    if at.f_flag.contains(StatVfsMountFlags::RDONLY) {
-        let text = format!(
-            "{folder} is read-only, as after errors of a card that wears out: `dmesg` names them"
-        );
-        found.add(State::Problem, "disk", &text);
-    } else if free < FREE_MIN {
-        let text = format!("{size} free in {folder}: `system prune -a` removes what is unused");
-        found.add(State::Warning, "disk", &text);
-    } else {
-        found.add(State::Fine, "disk", &format!("{size} free in {folder}"));
-    }
-}
-
-/// What a Raspberry Pi says of the last two seconds.
-fn look_at_power(found: &mut Findings, sensors: &Path) {
-    for sensor in fs::read_dir(sensors).into_iter().flatten().flatten() {
-        let read = |name: &str| fs::read_to_string(sensor.path().join(name)).unwrap_or_default();
-        if read("name").trim() == "rpi_volt" && read("in0_lcrit_alarm").trim() == "1" {
-            let text = "the voltage is too low: the board slows down, and may spoil its card; it wants a stronger supply or a better cable";
-            found.add(State::Warning, "power", text);
-        }
     }
 }
 
@@ -385,6 +349,27 @@ mod tests {
     }
 
     #[test]
+    fn a_node_with_a_restored_clock_is_named() {
+        let node = |name: &str, labels| {
+            Value::from(json!({"Description": {"Hostname": name, "Engine": {"Labels": labels}}}))
+        };
+        let mut found = Findings::default();
+        look_at_clocks(
+            &mut found,
+            &[
+                node("a", json!({})),
+                node("b", json!({"skep.clock": "unset"})),
+            ],
+        );
+        assert!(
+            found
+                .text
+                .starts_with("warning\tclock\tb has the time of its last shutdown")
+        );
+        assert_eq!(found.text.lines().count(), 1);
+    }
+
+    #[test]
     fn a_clock_of_1970_is_no_clock() {
         let mut found = Findings::default();
         look_at_clock(&mut found, "1970-01-01T00:02:11.5Z");
@@ -395,29 +380,5 @@ mod tests {
             .filter_map(|line| line.split('\t').next())
             .collect();
         assert_eq!(states, ["warning", "ok"]);
-    }
-
-    #[test]
-    fn a_weak_supply_is_told() {
-        let sensors = std::env::temp_dir().join(format!("skep-power-{}", std::process::id()));
-        let told = |alarm: &str| {
-            let sensor = sensors.join("hwmon1");
-            fs::create_dir_all(&sensor).unwrap();
-            fs::write(sensor.join("name"), "rpi_volt\n").unwrap();
-            fs::write(sensor.join("in0_lcrit_alarm"), alarm).unwrap();
-            let mut found = Findings::default();
-            look_at_power(&mut found, &sensors);
-            found.text
-        };
-        assert_eq!(told("0\n"), "");
-        assert!(told("1\n").starts_with("warning\tpower\tthe voltage is too low"));
-        fs::remove_dir_all(sensors).unwrap();
-    }
-
-    #[test]
-    fn modules_are_found_whole() {
-        let modules = "kernel/drivers/net/veth.ko.xz:\nkernel/net/bridge/br_netfilter.ko: kernel/net/bridge/bridge.ko\n";
-        assert!(has_module(modules, "veth"));
-        assert!(!has_module(modules, "bridge") && !has_module(modules, "eth"));
     }
 }

@@ -1,0 +1,51 @@
+//! Removes from specs what a worker with access `read` must not see.
+
+use skep_control::model::{Service, Task, TaskSpec};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(super) fn service(service: &mut Service) {
+    for spec in service.previous_spec.iter_mut().chain([&mut service.spec]) {
+        task_spec(&mut spec.task_template);
+    }
+}
+
+/// Tasks of one revision go on sharing one copy of it.
+pub(super) fn tasks(tasks: &mut [Task]) {
+    let mut revisions = BTreeMap::new();
+    for task in tasks {
+        let known = revisions.entry((task.service.clone(), task.revision.number));
+        let redacted = known.or_insert_with(|| {
+            let mut revision = task.revision.clone();
+            task_spec(&mut Arc::make_mut(&mut revision).task);
+            revision
+        });
+        task.revision = redacted.clone();
+        // This error quotes the template of a variable.
+        if task.status.err.starts_with("expanding ") {
+            task.status.err = "expanding a template failed".to_owned();
+        }
+    }
+}
+
+/// Clears the environment, references to secrets, and the other places where
+/// passwords are commonly put.
+fn task_spec(task: &mut TaskSpec) {
+    let container = &mut task.container_spec;
+    container.env.clear();
+    container.command.clear();
+    container.args.clear();
+    container.secrets.clear();
+    container.configs.clear();
+    if let Some(health) = &mut container.healthcheck {
+        health.test.clear();
+    }
+    let volumes = container
+        .mounts
+        .iter_mut()
+        .filter_map(|mount| mount.volume_options.as_mut());
+    let drivers = volumes.filter_map(|options| options.driver_config.as_mut());
+    for driver in drivers.chain(&mut task.log_driver) {
+        driver.options.clear();
+    }
+}

@@ -1,0 +1,85 @@
+//! Keeps each running container's `/etc/resolv.conf` in step with the node's.
+//!
+//! Containers may start before DHCP has answered, and a board may move to another
+//! network. Invariant: a file that the container has edited is left alone.
+
+use super::Executor;
+use super::container::Container;
+use crate::disk::{self, Durability};
+use crate::error::Result;
+use crate::network::{Live, Network};
+use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Between two looks at the node's files.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+impl Executor {
+    /// Runs as long as the agent does.
+    pub(crate) async fn follow_resolvers(self) {
+        // The runs that were compared with `seen`. One that was starting during a
+        // change is not among them, and has its turn in the next round.
+        let (mut seen, mut done) = (Vec::new(), BTreeSet::new());
+        loop {
+            smol::Timer::after(LOOK_EVERY).await;
+            let mut running = self.all();
+            running.retain(|container| container.life().state.is_running());
+            if running.is_empty() {
+                continue;
+            }
+            let now = Network::resolver_files();
+            if now != seen {
+                (seen, done) = (now, BTreeSet::new());
+            }
+            for container in running {
+                let run = (container.id.clone(), container.life().state.pid);
+                if !done.contains(&run) && self.renew_resolvers(&container).await {
+                    done.insert(run);
+                }
+            }
+            done.retain(|(id, pid)| {
+                self.find(id.as_str())
+                    .is_ok_and(|of| of.life().state.pid == *pid)
+            });
+        }
+    }
+
+    /// Returns false if the container is busy.
+    async fn renew_resolvers(&self, container: &Arc<Container>) -> bool {
+        let Some(_serial) = container.serial.try_lock() else {
+            return false;
+        };
+        let Some(text) = self.0.network.renew_resolvers(container.id.as_str()).await else {
+            return true;
+        };
+        let (before, live) = {
+            let mut life = container.life();
+            let before = std::mem::replace(&mut life.sandbox.resolv_conf, text);
+            let (attach, sandbox) = (super::start::wish(&life.record), life.sandbox.clone());
+            (before, Live { attach, sandbox })
+        };
+        let folder = self.run_folder(container.id.as_str());
+        if let Err(error) = crate::threads::unblock(move || rewrite(&folder, &before, &live)).await
+        {
+            log::warn!("container {}: {error}", container.id);
+        }
+        true
+    }
+}
+
+fn rewrite(folder: &Path, before: &str, live: &Live) -> Result<()> {
+    let (path, text) = (folder.join("resolv.conf"), &live.sandbox.resolv_conf);
+    if std::fs::read(&path).is_ok_and(|found| found == before.as_bytes()) {
+        // In place, as the file is bind-mounted, and never empty in between.
+        let written = OpenOptions::new().write(true).open(&path).and_then(|file| {
+            file.write_all_at(text.as_bytes(), 0)?;
+            file.set_len(text.len() as u64)
+        });
+        written.map_err(|e| disk::failure("write", &path, &e))?;
+    }
+    disk::write_record(&folder.join("live"), live, Durability::Cached)
+}

@@ -1,0 +1,116 @@
+//! Checks the host paths of a container's mounts before each start.
+//!
+//! Invariant: no container starts on the empty mount point of a disk that is in
+//! `/etc/fstab`, or that an earlier start found mounted there. A start that is
+//! refused is retried by the restart policy, so a late disk only delays it.
+
+use super::record::Record;
+use super::{Executor, mounts};
+use crate::disk::{self, Durability};
+use crate::error::{Error, Result};
+use crate::mounted::{Mounts, resolved};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+/// In the data directory: the mount points on which containers had sources.
+const DISKS_FILE: &str = "node/disks";
+/// Mount points that are remembered.
+const DISKS_MAX: usize = 256;
+/// File systems of the kernel and of the boot, which need not be remembered.
+const VOLATILE: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
+
+/// Serialises updates of [`DISKS_FILE`].
+static UPDATING: Mutex<()> = Mutex::new(());
+
+impl Executor {
+    /// Checks the sources, and creates those that `-v` may create. `is_new`: a user
+    /// starts the container for the first time, and so means the paths as they are.
+    pub(super) fn prepare_sources(&self, record: &Record, is_new: bool) -> Result<()> {
+        let binds = record.mounts.iter().filter(|mount| mount.kind == "bind");
+        let binds: Vec<_> = binds
+            .map(|mount| (mount, self.bind_source(&mount.source)))
+            .collect();
+        self.check_disks(
+            binds.iter().map(|(_, source)| source.clone()).collect(),
+            is_new,
+        )?;
+        for (mount, source) in binds.into_iter().filter(|(_, source)| !source.exists()) {
+            if mounts::must_exist(&record.create, &mount.destination) {
+                return Err(mounts::missing_source(&source));
+            }
+            std::fs::create_dir_all(&source).map_err(|e| {
+                let what = "error while creating mount source path";
+                disk::failure("mkdir", &source, &e)
+                    .within(format_args!("{what} '{}'", source.display()))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks the directories that the container's volumes bind (`o=bind`).
+    pub(super) fn check_volume_devices(&self, record: &Record, is_new: bool) -> Result<()> {
+        let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
+        let devices = volumes.filter_map(|mount| self.0.volumes.bound_directory(&mount.name));
+        self.check_disks(devices.collect(), is_new)
+    }
+
+    fn check_disks(&self, sources: Vec<PathBuf>, is_new: bool) -> Result<()> {
+        if sources.is_empty() {
+            return Ok(());
+        }
+        let sources: Vec<PathBuf> = sources.iter().map(|source| resolved(source)).collect();
+        let (mounts, file) = (Mounts::read(), self.0.settings.data_dir.join(DISKS_FILE));
+        let _updating = UPDATING.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known: BTreeSet<PathBuf> =
+            disk::read_record(&file).ok().flatten().unwrap_or_default();
+        let count = known.len();
+        for source in &sources {
+            if let Some(point) = mounts.missing(source) {
+                return Err(not_mounted(
+                    source,
+                    point,
+                    "remove its line from /etc/fstab",
+                ));
+            }
+            let is_gone = |point: &&Path| {
+                known.contains(*point) && !mounts.is_mounted(point) && is_empty(point)
+            };
+            if let Some(point) = source.ancestors().find(is_gone).filter(|_| !is_new) {
+                return Err(not_mounted(
+                    source,
+                    point,
+                    "create a file in that directory",
+                ));
+            }
+            let point = mounts.point_of(source).filter(|point| !is_volatile(point));
+            known.extend(point.filter(|_| count < DISKS_MAX).map(Path::to_owned));
+        }
+        if known.len() > count
+            && let Err(error) = disk::write_record(&file, &known, Durability::Synced)
+        {
+            log::warn!("cannot remember which disks containers use: {error}");
+        }
+        Ok(())
+    }
+}
+
+/// udisks mounts removable disks below `/run/media`.
+fn is_volatile(point: &Path) -> bool {
+    VOLATILE.iter().any(|top| point.starts_with(top)) && !point.starts_with("/run/media")
+}
+
+fn is_empty(directory: &Path) -> bool {
+    match std::fs::read_dir(directory) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(_) => !directory.exists(),
+    }
+}
+
+fn not_mounted(source: &Path, point: &Path, way_out: &str) -> Error {
+    Error::invalid(format!(
+        "the disk of {} is not mounted at {}: mount it, or {way_out} to do without the disk",
+        source.display(),
+        point.display()
+    ))
+}

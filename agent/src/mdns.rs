@@ -1,0 +1,122 @@
+//! The socket and packet handling of multicast DNS (RFC 6762), shared by the search
+//! for swarm members and the resolver of `.local` names.
+
+use rustix::io::Errno;
+use rustix::net::{
+    AddressFamily, SocketAddrV4, SocketAddrV6, SocketFlags, SocketType, ipproto, sockopt,
+};
+use simple_dns::Packet;
+use smol::net::UdpSocket;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
+pub(crate) const PORT: u16 = 5353;
+/// RFC 6762: shows that a packet crossed no router.
+const HOPS: u32 = 255;
+/// Largest packet that is read, in bytes.
+pub(crate) const PACKET_MAX: usize = 1500;
+/// Network interfaces spoken on.
+const INTERFACES_MAX: usize = 16;
+
+/// Opens a socket for both IP families. Other programs may share its port.
+pub(crate) fn open(port: u16) -> io::Result<UdpSocket> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let of =
+        |family| rustix::net::socket_with(family, SocketType::DGRAM, flags, Some(ipproto::UDP));
+    let (socket, is_v4) = match of(AddressFamily::INET6) {
+        // A kernel without IPv6.
+        Err(Errno::AFNOSUPPORT) => (of(AddressFamily::INET)?, true),
+        socket => (socket?, false),
+    };
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_socket_reuseport(&socket, true)?;
+    sockopt::set_ip_multicast_ttl(&socket, HOPS)?;
+    if is_v4 {
+        rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port))?;
+    } else {
+        sockopt::set_ipv6_v6only(&socket, false)?;
+        sockopt::set_ipv6_multicast_hops(&socket, HOPS)?;
+        let all = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, port, 0, 0);
+        rustix::net::bind(&socket, &all)?;
+    }
+    std::net::UdpSocket::from(socket).try_into()
+}
+
+/// The interfaces that other machines may be behind: not the loopback, and not
+/// those of containers.
+pub(crate) fn interfaces() -> Vec<u32> {
+    // Lists what can do multicast, in the network namespace of this process.
+    let text = std::fs::read_to_string("/proc/self/net/igmp").unwrap_or_default();
+    listed(&text)
+}
+
+pub(crate) fn listed(text: &str) -> Vec<u32> {
+    let of_line = |line: &str| {
+        let mut words = line.split_whitespace();
+        let index = words.next()?.parse().ok()?;
+        let name = words.next()?.trim_end_matches(':');
+        let is_inside = name == "lo" || name.starts_with("veth") || name.starts_with("br-");
+        (!is_inside).then_some(index)
+    };
+    // Below each interface its groups follow, indented.
+    let lines = text.lines().filter(|line| !line.starts_with([' ', '\t']));
+    lines.filter_map(of_line).take(INTERFACES_MAX).collect()
+}
+
+/// Listens on these; again is no harm.
+pub(crate) fn join(socket: &UdpSocket, interfaces: &[u32]) {
+    let any = Ipv4Addr::UNSPECIFIED;
+    for index in interfaces {
+        let _ = sockopt::set_ip_add_membership_with_ifindex(socket, &GROUP, &any, *index);
+        let _ = sockopt::set_ipv6_add_membership(socket, &GROUP_V6, *index);
+    }
+}
+
+/// Says on each interface what is to be said there, in both families: one may
+/// have no address, and then nothing leaves in it.
+pub(crate) async fn send(
+    socket: &UdpSocket,
+    interfaces: &[u32],
+    packet: impl Fn(u32) -> Option<Vec<u8>>,
+) {
+    // Interfaces come and go with the cables.
+    join(socket, interfaces);
+    let any = Ipv4Addr::UNSPECIFIED;
+    let is_v4 = socket.local_addr().is_ok_and(|addr| addr.is_ipv4());
+    let to_v4: IpAddr = match is_v4 {
+        true => GROUP.into(),
+        false => GROUP.to_ipv6_mapped().into(),
+    };
+    for index in interfaces {
+        let Some(packet) = packet(*index) else {
+            continue;
+        };
+        let chosen = sockopt::set_ip_multicast_if_with_ifindex(socket, &GROUP, &any, *index);
+        if chosen.is_ok() {
+            let _ = socket.send_to(&packet, (to_v4, PORT)).await;
+        }
+        if !is_v4 {
+            let group = SocketAddrV6::new(GROUP_V6, PORT, 0, *index);
+            let _ = socket.send_to(&packet, group).await;
+        }
+    }
+}
+
+/// `None`: nothing that can be read. What the header counts is looked at first,
+/// for memory is reserved by it: twelve bytes may announce 65,535 records.
+pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
+    /// The root's name, a type and a class.
+    const QUESTION_BYTES_MIN: usize = 5;
+    /// The same, how long it is kept, and a length.
+    const RECORD_BYTES_MIN: usize = 11;
+    let count = |at: usize| {
+        let bytes = bytes.get(at..at + 2)?;
+        Some(usize::from(u16::from_be_bytes(bytes.try_into().ok()?)))
+    };
+    let records = count(6)? + count(8)? + count(10)?;
+    let least = count(4)? * QUESTION_BYTES_MIN + records * RECORD_BYTES_MIN;
+    let fits = least <= bytes.len();
+    fits.then(|| Packet::parse(bytes).ok()).flatten()
+}

@@ -1,0 +1,77 @@
+//! Turns IP forwarding on without making the node a router between its own links.
+//!
+//! Where skep turned forwarding on, it forwards only packets from or to container
+//! bridges, as dockerd does. A file in the run directory records that for the next
+//! agent. Where forwarding was on already, the operator's rules decide.
+
+use super::core::Core;
+use super::nft::{Expression, Family, Rule};
+use super::shape::Shape;
+use super::sysctl;
+
+/// Returns the sysctl of a family, and the name of its file in the run directory.
+fn names(family: Family) -> (&'static str, &'static str) {
+    match family {
+        Family::V4 => ("net/ipv4/ip_forward", "enabled-forwarding-v4"),
+        Family::V6 => ("net/ipv6/conf/all/forwarding", "enabled-forwarding-v6"),
+    }
+}
+
+impl Core {
+    pub(super) fn enable_forwarding(&mut self, family: Family) {
+        let (path, file) = names(family);
+        if sysctl::is(path, "0") {
+            self.remember(file, &true);
+        }
+        if let Err(e) = sysctl::set(path, "1") {
+            let trouble = format!(
+                "WARNING: /proc/sys/{path} cannot be set ({e}): containers reach nothing outside this node; set it to 1"
+            );
+            if self.troubles.insert(trouble.clone()) {
+                log::warn!("network: {trouble}");
+            }
+        } else {
+            let about = format!("WARNING: /proc/sys/{path} ");
+            self.troubles.retain(|of| !of.starts_with(&about));
+        }
+    }
+
+    /// Returns the rules that end the forward chain.
+    pub(super) fn routing_rules(&self, shapes: &[&Shape]) -> Vec<Rule> {
+        let is_closed =
+            |family: &Family| !self.is_router && self.told.join(names(*family).1).exists();
+        let closed = [Family::V4, Family::V6].into_iter().filter(is_closed);
+        let drops: Vec<Rule> = closed
+            .map(|family| vec![Expression::Family(family), Expression::Drop])
+            .collect();
+        if drops.is_empty() {
+            return drops;
+        }
+        // Docker on the same board filters for its own bridges.
+        let (dockers, others): (Vec<&String>, Vec<&String>) = self
+            .foreign_bridges
+            .iter()
+            .partition(|name| *name == "docker0" || name.starts_with("br-"));
+        let mut rules = Vec::new();
+        for bridge in shapes.iter().map(|shape| &shape.bridge).chain(dockers) {
+            rules.push(vec![
+                Expression::InputIs(bridge.clone()),
+                Expression::Accept,
+            ]);
+            rules.push(vec![
+                Expression::OutputIs(bridge.clone()),
+                Expression::Accept,
+            ]);
+        }
+        // With br_netfilter, frames that stay on one bridge pass this chain too.
+        for bridge in others {
+            let (from, to) = (
+                Expression::InputIs(bridge.clone()),
+                Expression::OutputIs(bridge.clone()),
+            );
+            rules.push(vec![from, to, Expression::Accept]);
+        }
+        rules.extend(drops);
+        rules
+    }
+}
