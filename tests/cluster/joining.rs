@@ -229,13 +229,17 @@ fn what_is_installed_was_on_the_card_before_it_is_in_place() {
     let line = fs::read_to_string(line).expect("it is there");
     assert_eq!(line, "console=tty1 rootwait cgroup_enable=memory\n");
     let safe = fs::read_to_string(safe).expect("it synced");
-    for path in ["usr/local/bin/skep", "etc/systemd/system/skep.service"] {
+    for path in [
+        "usr/local/bin/skep",
+        "etc/systemd/system/skep.service",
+        "etc/systemd/system/skep-containers.service",
+    ] {
         let file = fs::metadata(card.join(path)).expect(path).ino().to_string();
         assert!(safe.lines().any(|of| of == file), "{path} came later");
     }
     let told = fs::read_to_string(card.join("told")).expect("systemd was told");
     assert!(
-        told.contains("enable --quiet skep\nrestart skep\n"),
+        told.contains("enable --quiet skep skep-containers\nrestart skep\n"),
         "{told}"
     );
 }
