@@ -3,11 +3,13 @@
 //! Each file tells the stories of one theme. Needs root; see `skep_tests` for
 //! what a board is.
 
+mod access;
 mod bare;
 mod beyond;
 mod carried;
 mod compat;
 mod crossing;
+mod disks;
 mod external;
 mod fetching;
 mod floods;
@@ -19,12 +21,14 @@ mod inside;
 mod ipv6;
 mod jobs;
 mod joining;
+mod limits;
 mod load;
 mod locked;
 mod losing;
 mod many;
 mod metrics;
 mod moving;
+mod names;
 mod needing;
 mod networks;
 mod outlive;
@@ -38,6 +42,7 @@ mod rolling;
 mod secrets;
 mod seven;
 mod shards;
+mod stalls;
 mod storm;
 mod street;
 mod tutorials;

@@ -2,6 +2,9 @@
 //!
 //! Run these with `tests/run guest`, which builds the disk first.
 
+mod shutdown;
+mod system;
+
 use skep_tests::{GUEST_TIMEOUT, Guest, sample, within};
 
 const MEMORY_LIMIT: u64 = 32 << 20;
@@ -18,6 +21,17 @@ fn check_service(guest: &Guest) {
     assert_eq!(limit.ok(), MEMORY_LIMIT.to_string());
 }
 
+/// Installs skep, and starts a swarm with one published service.
+fn install_service(guest: &Guest) {
+    guest.install(&["--limit-memory"]).ok();
+    guest.ssh("skep swarm init").ok();
+    let image = sample("web1");
+    guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();
+    let create = "skep service create -d --name web -p 8080:8000 --limit-memory";
+    guest.ssh(&format!("{create} {MEMORY_LIMIT} web:1")).ok();
+    check_service(guest);
+}
+
 #[test]
 fn an_installed_service_answers_again_after_a_reboot() {
     let mut guest = Guest::start();
@@ -29,14 +43,7 @@ fn an_installed_service_answers_again_after_a_reboot() {
         assert_eq!(guest.ssh(command).ok(), expected);
     }
 
-    guest.install(&["--limit-memory"]).ok();
-    guest.ssh("sudo usermod -aG docker pi").ok();
-    guest.ssh("skep swarm init").ok();
-    let image = sample("web1");
-    guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();
-    let create = "skep service create -d --name web -p 8080:8000 --limit-memory";
-    guest.ssh(&format!("{create} {MEMORY_LIMIT} web:1")).ok();
-    check_service(&guest);
+    install_service(&guest);
     let node = "skep node ls --format '{{.ID}} {{.Status}} {{.ManagerStatus}}'";
     let node_before = guest.ssh(node);
 

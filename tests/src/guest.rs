@@ -14,6 +14,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Limit for a boot, a shutdown or a command. Without KVM, a boot takes minutes
@@ -30,7 +31,7 @@ pub struct Guest {
     name: Name,
     qemu: Option<Beside>,
     _dhcp: Beside,
-    lan: Lan,
+    lan: Arc<Lan>,
 }
 
 impl Guest {
@@ -40,7 +41,7 @@ impl Guest {
     /// When the image is missing or the guest does not boot.
     pub fn start() -> Self {
         let image = artifact("disk.img");
-        let (name, lan) = (leftovers::claim("guest"), Lan::new());
+        let (name, lan) = (leftovers::claim("guest"), Arc::new(Lan::new()));
         let mut copy = Command::new("cp");
         copy.arg("--sparse=always").arg(image).arg(name.folder());
         run_for(GUEST_TIMEOUT, &mut copy).ok();
@@ -108,8 +109,25 @@ impl Guest {
     /// # Panics
     /// When the guest does not shut down or boot.
     pub fn reboot(&mut self) {
+        self.restart_by("reboot");
+    }
+
+    /// Powers off through systemd, boots again and waits for ssh.
+    ///
+    /// # Panics
+    /// When the guest does not shut down or boot.
+    pub fn power_cycle(&mut self) {
+        self.restart_by("poweroff");
+    }
+
+    /// The LAN, for boards beside the guest.
+    pub fn lan(&self) -> &Arc<Lan> {
+        &self.lan
+    }
+
+    fn restart_by(&mut self, verb: &str) {
         // The connection may close before ssh receives the exit status.
-        self.ssh("sudo systemctl reboot");
+        self.ssh(&format!("sudo systemctl {verb}"));
         within(GUEST_TIMEOUT, "the guest shuts down", || {
             self.is_off().then_some(())
         });

@@ -127,6 +127,16 @@ impl Lan {
         self.run(&["curl", "-sS", "--fail", "--max-time", "5", url])
     }
 
+    /// Drops so many percent of the frames between boards from now on.
+    pub fn set_loss(&self, percent: u8) {
+        let rules = format!(
+            "table bridge loss {{}}; flush table bridge loss; \
+             table bridge loss {{ chain drops {{ type filter hook forward priority 0; \
+             numgen random mod 100 < {percent} drop; }}; }}"
+        );
+        self.run(&["nft", &rules]).ok();
+    }
+
     /// A new namespace on the bridge, for a board called `netns`.
     pub(crate) fn join(&self, netns: &str) -> Place {
         let place = self.place(netns);
@@ -285,6 +295,20 @@ impl Board {
         // get through.
         let cut = ["ip", "link", "set", "eth0", "gso_max_segs", "1"];
         self.run(&cut).ok();
+    }
+
+    /// Drops all frames from and to this board for a while. Its link stays up.
+    pub fn stall(&self, length: std::time::Duration) {
+        let port = format!("p{}", self.place.number);
+        let rules = format!(
+            "table bridge {port} {{ chain stall {{ type filter hook forward priority 0; \
+             iifname {port} drop; oifname {port} drop; }}; }}"
+        );
+        self.lan().run(&["nft", &rules]).ok();
+        std::thread::sleep(length);
+        self.lan()
+            .run(&["nft", "delete", "table", "bridge", &port])
+            .ok();
     }
 
     /// It hears everybody again.

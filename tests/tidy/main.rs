@@ -7,6 +7,7 @@
 
 mod compat;
 mod layering;
+mod layers;
 mod lengths;
 mod source;
 mod tree;

@@ -1,0 +1,143 @@
+//! Who gets in: workers by `--worker-access`, neighbours by forwarding, and
+//! whoever has a manager's card.
+
+use skep_tests::{Board, Cluster, Lan, until};
+use std::sync::Arc;
+
+#[test]
+fn worker_access_decides_what_a_workers_socket_may_do() {
+    let cluster = Cluster::of(1, 1);
+    let (manager, worker) = (&cluster[0], &cluster[1]);
+    cluster.load("busybox");
+    let create = [
+        "service",
+        "create",
+        "-d",
+        "--name",
+        "db",
+        "--env",
+        "PASSWORD=hunter2",
+    ];
+    let rest = [
+        "--constraint",
+        "node.role==manager",
+        "busybox",
+        "sleep",
+        "1d",
+    ];
+    worker.skep(&[&create[..], &rest].concat()).ok();
+    cluster.settled(0, "db", 1, &[1]);
+    assert!(
+        manager
+            .skep(&["doctor"])
+            .out
+            .contains("can run privileged containers on every node")
+    );
+    let container = manager.skep(&["ps", "-q"]).ok().to_owned();
+    let token = cluster.token("worker");
+
+    manager
+        .skep(&["swarm", "update", "--worker-access", "read"])
+        .ok();
+    assert!(
+        manager
+            .skep(&["doctor"])
+            .out
+            .contains("worker access is read")
+    );
+    for path in ["/services", "/services/db", "/tasks", "/nodes", "/swarm"] {
+        let reply = worker.api("GET", path, None);
+        assert_eq!(reply.status, 200, "{path}: {}", reply.text);
+        assert!(
+            !reply.text.contains("hunter2") && !reply.text.contains(&token),
+            "{path}"
+        );
+    }
+    assert!(
+        worker
+            .skep(&["service", "ps", "db"])
+            .ok()
+            .contains("Running")
+    );
+    for command in [
+        &["service", "scale", "-d", "db=2"][..],
+        &["service", "rm", "db"],
+        &["service", "logs", "db"],
+        &["secret", "ls"],
+        &["config", "ls"],
+        &["swarm", "update", "--worker-access", "full"],
+    ] {
+        worker.skep(command).refuses("--worker-access read");
+    }
+    worker.skep(&["exec", &container, "true"]).fails();
+    worker.skep(&["container", "inspect", &container]).fails();
+
+    // Another client's update of the swarm keeps the setting.
+    manager
+        .skep(&["swarm", "update", "--worker-access", "none"])
+        .ok();
+    manager
+        .docker(&["swarm", "update", "--task-history-limit", "3"])
+        .ok();
+    worker
+        .skep(&["service", "ls"])
+        .refuses("--worker-access none");
+    cluster.sleepers(0, "web", 2);
+    assert!(cluster.settled(0, "web", 2, &[]).contains(&1));
+    manager
+        .skep(&["swarm", "update", "--worker-access", "all"])
+        .refuses("use full, read or none");
+}
+
+#[test]
+fn a_node_routes_between_its_links_only_if_told_to() {
+    for (flags, routes) in [(&[][..], false), (&["--ip-forward-no-drop"], true)] {
+        let lan = Arc::new(Lan::new());
+        let (mut board, closed) = (Board::prepare(&lan, "pi"), Lan::new());
+        let wire = format!(
+            "echo 0 > /proc/sys/net/ipv4/ip_forward; \
+             ip link add eth1 type veth peer name uplink netns {}; \
+             ip addr add 10.99.0.1/24 dev eth1; ip link set eth1 up",
+            closed.netns_path().display()
+        );
+        board.run(&["sh", "-ec", &wire]).ok();
+        let far = "ip link del br0; ip addr add 10.99.0.2/24 dev uplink; ip link set uplink up; ip route add default via 10.99.0.1";
+        closed.run(&["sh", "-ec", far]).ok();
+        lan.run(&[
+            "ip",
+            "route",
+            "add",
+            "10.99.0.0/24",
+            "via",
+            &board.address().to_string(),
+        ])
+        .ok();
+        board.flags(flags);
+        board.start_agent();
+        board.load("busybox");
+        let ping = ["busybox", "ping", "-c", "1", "-W", "2", "10.99.0.2"];
+        board.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
+        assert_eq!(lan.run(&ping).code == 0, routes);
+        // The next agent finds forwarding on, and still knows who turned it on.
+        board.kill_agent();
+        board.start_agent();
+        board.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
+        assert_eq!(lan.run(&ping).code == 0, routes);
+    }
+}
+
+#[test]
+fn a_forced_new_cluster_locks_when_asked_to() {
+    let mut board = Board::start("one");
+    board.skep(&["swarm", "init"]).ok();
+    board
+        .docker(&["swarm", "init", "--force-new-cluster", "--autolock"])
+        .ok();
+    let key = board.docker(&["swarm", "unlock-key", "-q"]).ok().to_owned();
+    assert!(key.starts_with("SWMKEY-1-"), "{key}");
+    board.stop_agent();
+    board.start_agent();
+    until("it is locked", || {
+        (board.info("{{.Swarm.LocalNodeState}}") == "locked").then_some(())
+    });
+}
