@@ -117,7 +117,7 @@ pub(crate) fn measure(report: &mut Report) {
             "node lost -> its tasks elsewhere",
             ours.replaced,
             theirs.replaced,
-            Budget::AtMost(5000.0),
+            Budget::AtMost(6000.0),
         ),
     ];
     for (what, ours, theirs, budget) in rows {

@@ -9,6 +9,7 @@ mod cluster;
 mod crowds;
 mod flash;
 mod gossip;
+mod growth;
 mod images;
 mod memory;
 mod network;
@@ -24,7 +25,7 @@ use report::Report;
 /// A group of figures that share their preparation.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 12] = [
+const GROUPS: [Group; 13] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -37,6 +38,7 @@ const GROUPS: [Group; 12] = [
     ("network", network::measure),
     ("images", images::measure),
     ("crowds", crowds::measure),
+    ("growth", growth::measure),
 ];
 
 fn main() {

@@ -60,6 +60,8 @@ pub(crate) fn measure(report: &mut Report) {
     let lost = timed(|| {
         crowd.lose(9);
         crowd.rest(20_000);
+        crowd.report_all();
+        crowd.rest(20_000);
     });
     report.time(
         "engine: a node lost, its tasks elsewhere, CPU",

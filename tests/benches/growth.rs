@@ -1,0 +1,247 @@
+//! How the agent's CPU time grows: ten times the input may cost 15 times as much.
+//!
+//! The column `peer` holds the cost of the small input. `SKEP_GROWTH=WORD` runs only
+//! the cases whose names contain the word.
+
+use crate::api::Api;
+use crate::memory::ticks;
+use crate::report::{Budget, Report};
+use serde_json::{Value, json};
+use skep_tests::{Board, run_for};
+use std::process::Command;
+use std::time::Duration;
+
+const GROWTH_MAX: f64 = 15.0;
+/// The small input is measured so often, as the kernel counts in ticks of 10 ms.
+const SMALL_RUNS: u32 = 3;
+const TICK_MS: f64 = 10.0;
+
+/// A name, the small size, and the work of a given size, which leaves nothing behind.
+type Case = (&'static str, usize, fn(&Board, &Api, usize));
+/// A list of a service's spec: its JSON pointer, the small size and its nth entry.
+type List = (&'static str, usize, fn(usize) -> Value);
+
+const CASES: [Case; 6] = [
+    ("services", 100, |_, api, n| services(api, n, 0)),
+    ("services with a pending task", 100, |_, api, n| {
+        services(api, n, 1)
+    }),
+    ("pending tasks", 1_000, pending_tasks),
+    ("networks", 100, networks),
+    ("containers on a node", 20, containers),
+    ("files in an image", 10_000, image),
+];
+
+const LISTS: [List; 13] = [
+    (
+        "/EndpointSpec/Ports",
+        500,
+        |n| json!({"TargetPort": 1 + n, "PublishedPort": 10_000 + n}),
+    ),
+    ("/Labels", 1_000, |n| json!([format!("label{n}"), "x"])),
+    ("/TaskTemplate/Networks/0/Aliases", 1_000, |n| {
+        json!(format!("alias{n}"))
+    }),
+    ("/TaskTemplate/Placement/Constraints", 1_000, |n| {
+        json!(format!("node.labels.l{n}!=x"))
+    }),
+    (
+        "/TaskTemplate/Placement/Preferences",
+        1_000,
+        |n| json!({"Spread": {"SpreadDescriptor": format!("node.labels.l{n}")}}),
+    ),
+    ("/TaskTemplate/ContainerSpec/Env", 1_000, |n| {
+        json!(format!("V{n}=x"))
+    }),
+    ("/TaskTemplate/ContainerSpec/Labels", 1_000, |n| {
+        json!([format!("label{n}"), "x"])
+    }),
+    ("/TaskTemplate/ContainerSpec/Args", 1_000, |_| json!("1d")),
+    ("/TaskTemplate/ContainerSpec/Hosts", 1_000, |n| {
+        json!(format!("192.0.2.1 host{n}"))
+    }),
+    ("/TaskTemplate/ContainerSpec/Groups", 1_000, |n| {
+        json!((1 + n).to_string())
+    }),
+    ("/TaskTemplate/ContainerSpec/CapabilityAdd", 1_000, |_| {
+        json!("CAP_NET_ADMIN")
+    }),
+    ("/TaskTemplate/ContainerSpec/DNSConfig/Search", 1_000, |n| {
+        json!(format!("d{n}.lan"))
+    }),
+    (
+        "/TaskTemplate/ContainerSpec/Mounts",
+        100,
+        |n| json!({"Type": "tmpfs", "Target": format!("/m/{n}")}),
+    ),
+];
+
+pub(crate) fn measure(report: &mut Report) {
+    let wanted = std::env::var("SKEP_GROWTH").unwrap_or_default();
+    let mut compare = |name: &str, small: usize, work: &dyn Fn(&Board, &Api, usize)| {
+        if !name.contains(&wanted) {
+            return;
+        }
+        let board = Board::start("growth");
+        board.skep(&["swarm", "init"]).ok();
+        board
+            .skep(&[
+                "network",
+                "create",
+                "-d",
+                "overlay",
+                "--subnet",
+                "172.30.0.0/16",
+                "net",
+            ])
+            .ok();
+        board.load("busybox");
+        let api = Api::at(board.socket());
+        let cost = |n| {
+            let before = rest(&board);
+            work(&board, &api, n);
+            (rest(&board) - before) * TICK_MS
+        };
+        let base = (0..SMALL_RUNS).map(|_| cost(small)).sum::<f64>() / f64::from(SMALL_RUNS);
+        let what = format!("CPU of {} against {small}: {name}", 10 * small);
+        report.row(
+            &what,
+            "ms",
+            cost(10 * small),
+            Some(base),
+            Budget::TimesPeer(GROWTH_MAX),
+        );
+    };
+    for (name, small, work) in CASES {
+        compare(name, small, &work);
+    }
+    for (pointer, small, entry) in LISTS {
+        compare(pointer, small, &|_, api, n| {
+            list(api, pointer, (0..n).map(entry).collect())
+        });
+    }
+}
+
+/// Waits until the agent is idle, and returns its CPU time, in ticks.
+fn rest(board: &Board) -> f64 {
+    loop {
+        let before = ticks(board.agent_pid());
+        std::thread::sleep(Duration::from_millis(700));
+        let after = ticks(board.agent_pid());
+        if after - before <= 2.0 {
+            return after;
+        }
+    }
+}
+
+fn spec(name: &str, replicas: usize, constraints: &[&str]) -> Value {
+    json!({
+        "Name": name,
+        "Labels": {},
+        "Mode": {"Replicated": {"Replicas": replicas}},
+        "EndpointSpec": {"Ports": []},
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": "busybox", "Command": ["sleep", "1d"], "StopSignal": "KILL",
+                "Env": [], "Labels": {}, "Args": [], "Hosts": [], "Groups": [], "Mounts": [],
+                "CapabilityAdd": [], "DNSConfig": {"Search": []},
+            },
+            "Networks": [{"Target": "net", "Aliases": []}],
+            "Placement": {"Constraints": constraints, "Preferences": []},
+        },
+    })
+}
+
+const NOWHERE: &[&str] = &["node.hostname==none"];
+
+fn services(api: &Api, count: usize, replicas: usize) {
+    for n in 0..count {
+        api.call(
+            "POST",
+            "/services/create",
+            Some(&spec(&format!("s{n}"), replicas, NOWHERE)),
+        );
+    }
+    api.call("GET", "/services?status=true", None);
+    for n in 0..count {
+        api.call("DELETE", &format!("/services/s{n}"), None);
+    }
+}
+
+fn pending_tasks(board: &Board, api: &Api, count: usize) {
+    api.call("POST", "/services/create", Some(&spec("s", count, NOWHERE)));
+    rest(board);
+    assert_eq!(api.tasks("s").len(), count);
+    api.call("DELETE", "/services/s", None);
+}
+
+fn networks(_: &Board, api: &Api, count: usize) {
+    for n in 0..count {
+        let network = json!({"Name": format!("n{n}"), "Driver": "overlay"});
+        api.call("POST", "/networks/create", Some(&network));
+    }
+    api.call("GET", "/networks", None);
+    for n in 0..count {
+        api.call("DELETE", &format!("/networks/n{n}"), None);
+    }
+}
+
+/// Runs a service until all its tasks are up, and removes it.
+fn run_service(api: &Api, spec: &Value, replicas: usize) {
+    // Few looks, as each costs the agent time too.
+    let wait = |what: &str, count: usize, key: &str| {
+        api.until(what, |api| {
+            std::thread::sleep(Duration::from_millis(500));
+            api.call("GET", "/info", None)[key] == count
+        });
+    };
+    api.call("POST", "/services/create", Some(spec));
+    wait("all tasks run", replicas, "ContainersRunning");
+    api.call("DELETE", "/services/s", None);
+    wait("all containers are removed", 0, "Containers");
+}
+
+fn containers(_: &Board, api: &Api, count: usize) {
+    run_service(api, &spec("s", count, &[]), count);
+}
+
+fn list(api: &Api, pointer: &str, entries: Vec<Value>) {
+    let mut spec = spec("s", 1, &[]);
+    let field = spec.pointer_mut(pointer).expect("the spec has that list");
+    *field = match field.is_object() {
+        true => entries
+            .iter()
+            .map(|pair| (pair[0].as_str().unwrap_or_default(), pair[1].clone()))
+            .collect(),
+        false => entries.into(),
+    };
+    run_service(api, &spec, 1);
+}
+
+fn image(board: &Board, api: &Api, files: usize) {
+    let script = format!(
+        "cd {}; mkdir tree; for d in $(seq {}); do mkdir tree/$d; \
+         for f in $(seq 100); do echo $d.$f > tree/$d/$f; done; done; \
+         tar -cf tree.tar -C tree .; rm -r tree",
+        board.folder().display(),
+        files / 100
+    );
+    let timeout = Duration::from_secs(600);
+    run_for(timeout, Command::new("sh").args(["-ec", &script])).ok();
+    let mut import = board.client_command(skep_tests::Client::Skep);
+    run_for(
+        timeout,
+        import
+            .arg("import")
+            .arg(board.folder().join("tree.tar"))
+            .arg("files"),
+    )
+    .ok();
+    api.call(
+        "POST",
+        "/containers/create?name=c",
+        Some(&json!({"Image": "files", "Cmd": ["none"]})),
+    );
+    api.call("DELETE", "/containers/c", None);
+    api.call("DELETE", "/images/files", None);
+}
