@@ -1,4 +1,4 @@
-//! What nodes believe of a worker when the swarm's worker access is not `full`.
+//! Filters a worker's gossip when the swarm's worker access is not `full`.
 //!
 //! Routes are built from what each node gossips about itself. The leader
 //! therefore tells all nodes which services and addresses it gave to each worker,

@@ -206,7 +206,7 @@ impl Concerned {
 
     /// Adds what `change` will do to the tables as they are.
     pub(crate) fn by(&mut self, state: &State, change: &Change) {
-        // Then the bulletin also says what each node was given.
+        // Under restricted access, the bulletin also lists each node's tasks.
         self.directory |= state
             .cluster()
             .is_some_and(|of| of.worker_access() != WorkerAccess::Full);

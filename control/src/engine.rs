@@ -229,7 +229,7 @@ pub struct Engine {
     member: Option<Member>,
     /// What it was last told of the cluster.
     bulletin: Option<Box<Bulletin>>,
-    /// As the bulletin says; `None`: workers have full access.
+    /// Decoded from the bulletin; `None`: workers have full access.
     restrictions: Option<Restrictions>,
     /// Since when only managers that this node does not know have spoken to it.
     orphaned_since: Option<Millis>,

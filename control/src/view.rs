@@ -83,7 +83,7 @@ pub struct View<'a> {
     /// What this node was last told of the cluster.
     pub(crate) bulletin: Option<&'a Bulletin>,
     pub(crate) leader_wait_ms: u64,
-    /// As that bulletin says.
+    /// Decoded from that bulletin.
     pub(crate) access: WorkerAccess,
     /// The version that it would have to read to have a part in the agreement.
     pub(crate) behind: Option<u16>,

@@ -1,7 +1,7 @@
 //! No request takes down a manager that has 512 MB.
 
 use serde_json::{Value, json};
-use skep_tests::{Board, Lan, until};
+use skep_tests::{Board, Lan, skep, until};
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,8 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// A manager whose agent is in a memory cgroup of 512 MB.
-fn small_manager() -> Board {
+pub(crate) fn small_manager(binary: &Path) -> Board {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "small");
+    board.use_binary(binary);
     let (root, file) = match Path::new("/sys/fs/cgroup/memory").is_dir() {
         true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
         false => ("/sys/fs/cgroup", "memory.max"),
@@ -39,6 +40,18 @@ fn unplaceable(name: &str, replicas: u64, container: Value) -> Value {
     spec
 }
 
+/// A global service of 5 kB whose environment expands to 840 MB.
+pub(crate) fn template_bomb() -> Value {
+    let bomb = r#"{{range .Service.Labels}}{{range 14000}}{{printf "%1000s" ""}}{{end}}{{end}}"#;
+    let env: Vec<String> = (0..60).map(|n| format!("A{n}={bomb}")).collect();
+    json!({
+        "Name": "bomb",
+        "Labels": {"a": "b"},
+        "Mode": {"Global": {}},
+        "TaskTemplate": {"ContainerSpec": {"Image": "busybox", "Env": env}},
+    })
+}
+
 #[track_caller]
 fn refuses(board: &Board, path: &str, body: &str, limit: &str) {
     let reply = board.api_text("POST", path, Some(body));
@@ -63,16 +76,17 @@ fn peak_mib(board: &Board) -> u64 {
 
 #[test]
 fn costly_requests_are_refused_by_the_name_of_their_limit() {
-    let board = small_manager();
+    let board = small_manager(&skep());
     let create = "/services/create";
     let many = unplaceable("many", 100_000, json!({}));
     refuses(&board, create, &many.to_string(), "replicas in a swarm");
 
-    let bomb = r#"{{range .Service.Labels}}{{range 14000}}{{printf "%1000s" ""}}{{end}}{{end}}"#;
-    let env: Vec<String> = (0..60).map(|n| format!("A{n}={bomb}")).collect();
-    let mut templated = unplaceable("bomb", 1, json!({"Env": env}));
-    templated["Labels"] = json!({"a": "b"});
-    refuses(&board, create, &templated.to_string(), "template work");
+    refuses(
+        &board,
+        create,
+        &template_bomb().to_string(),
+        "template work",
+    );
 
     let values = format!(r#"{{"X":[{}0]}}"#, r#"{"a":0},"#.repeat(500_000));
     refuses(&board, "/containers/create", &values, "values in a request");
@@ -105,7 +119,7 @@ fn costly_requests_are_refused_by_the_name_of_their_limit() {
 
 #[test]
 fn large_specs_fill_a_swarm_to_its_limit_and_can_be_listed_and_removed() {
-    let mut board = small_manager();
+    let mut board = small_manager(&skep());
     let large = |name: &str, replicas| {
         unplaceable(
             name,
@@ -202,4 +216,20 @@ fn streams_beyond_the_limit_are_refused_and_short_requests_served() {
     assert_eq!(board.api("GET", "/_ping", None).status, 200);
     assert_eq!(board.api("GET", "/events", None).status, 503);
     assert!(board.log().contains("limit \"API connections\""));
+}
+
+#[test]
+fn extends_cannot_exhaust_the_clients_stack_or_memory() {
+    let board = Board::prepare(&Arc::new(Lan::new()), "desk");
+    let file = board.folder().join("stack.yml");
+    let config = |base: &str, count: usize, parent: fn(usize) -> usize| {
+        let others = (1..count).map(|n| format!("  s{n}: {{extends: s{}}}\n", parent(n)));
+        let text = format!("services:\n  s0: {base}\n{}", String::from_iter(others));
+        fs::write(&file, text).unwrap();
+        board.skep(&["stack", "config", "-c", file.to_str().unwrap()])
+    };
+    config("{image: web}", 100, |n| n - 1).ok();
+    config("{image: web}", 20_000, |n| n - 1).refuses("limit \"chain of extends\"");
+    let large = format!("{{image: web, hostname: {}}}", "x".repeat(500_000));
+    config(&large, 10_000, |_| 0).refuses("limit \"copied by extends\"");
 }

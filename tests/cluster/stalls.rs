@@ -1,6 +1,7 @@
 //! Links that stall and lose packets, as Wi-Fi does.
 
-use skep_tests::{Cluster, until};
+use skep_tests::{Board, Cluster, Lan, until};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -74,5 +75,25 @@ fn stalls_on_all_links_restart_no_task_and_fail_no_write() {
                 .any(|line| line.contains(&format!("is {state}: ")))
                 .then_some(())
         });
+    }
+}
+
+#[test]
+fn macvlan_on_a_wireless_parent_is_refused() {
+    let mut board = Board::prepare(&Arc::new(Lan::new()), "pi");
+    board.own_mounts("mount -t tmpfs net /sys/class/net && mkdir -p /sys/class/net/eth0/wireless");
+    board.start_agent();
+    for kind in ["--driver=macvlan", "--config-only"] {
+        let create = [
+            "network",
+            "create",
+            kind,
+            "-o",
+            "parent=eth0",
+            "--subnet",
+            "192.0.2.0/24",
+            "lan",
+        ];
+        board.skep(&create).refuses("wireless interface eth0");
     }
 }

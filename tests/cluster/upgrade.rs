@@ -1,8 +1,10 @@
 //! A cluster that the released binary started, upgraded to the current binary.
 
+use crate::limits::{small_manager, template_bomb};
 use crate::rolling::all_answer;
-use skep_tests::{Board, Client, Cluster, Lan, skep, skep_released, until};
+use skep_tests::{Board, Client, Cluster, Lan, skep, skep_released, until, within};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const MANAGERS: usize = 3;
 const NODES: usize = 4;
@@ -100,4 +102,38 @@ fn a_released_cluster_upgrades_in_place_and_survives_a_power_cut() {
         "labelled",
     ];
     assert_eq!(cluster[0].docker(&count).ok(), (2 * NODES + 1).to_string());
+}
+
+#[test]
+#[ignore = "needs the released binary: tests/run upgrade"]
+fn services_that_killed_the_released_manager_can_be_removed() {
+    let many = serde_json::json!({
+        "Name": "many",
+        "Mode": {"Replicated": {"Replicas": 100_000}},
+        "TaskTemplate": {"ContainerSpec": {"Image": "busybox", "Command": ["sleep", "1d"], "StopSignal": "KILL"}},
+    });
+    for (name, spec) in [("bomb", template_bomb()), ("many", many)] {
+        let mut board = small_manager(&skep_released());
+        board.load("busybox");
+        assert_eq!(
+            board.api("POST", "/services/create", Some(&spec)).status,
+            201
+        );
+        // Long enough to commit tasks. The agent may be dead by then.
+        std::thread::sleep(Duration::from_secs(15));
+        board.kill_agent();
+        board.use_binary(&skep());
+        board.start_agent();
+        // Time for the tasks to take the agent down again.
+        std::thread::sleep(Duration::from_secs(10));
+        board.skep(&["service", "rm", name]).ok();
+        within(Duration::from_secs(300), "its containers are gone", || {
+            board.skep(&["ps", "-aq"]).ok().is_empty().then_some(())
+        });
+        board
+            .skep(&[
+                "service", "create", "--name", "next", "busybox", "sleep", "1d",
+            ])
+            .ok();
+    }
 }

@@ -35,6 +35,8 @@ const BATCHES_MAX: usize = 256;
 /// pause after one is 1 ms for so many networks, and at most so many ms.
 const NETWORKS_PER_REST_MS: usize = 4;
 const NETWORKS_REST_MS_MAX: u64 = 500;
+/// A swarm with no more networks never pauses.
+const UNBATCHED_NETWORKS: usize = 16;
 
 type Asker = Sender<Result<Answer>>;
 type Reading = Box<dyn FnOnce(View<'_>) + Send>;
@@ -346,7 +348,8 @@ impl Loop {
         if versions == self.networks {
             return None;
         }
-        let rest_ms = (versions.len() / NETWORKS_PER_REST_MS) as u64;
+        let rest_ms =
+            (versions.len().saturating_sub(UNBATCHED_NETWORKS) / NETWORKS_PER_REST_MS) as u64;
         self.networks_rest_until = monotonic().plus(rest_ms.min(NETWORKS_REST_MS_MAX));
         self.networks = versions;
         Some(self.engine.view().networks().into_iter().cloned().collect())

@@ -199,6 +199,21 @@ mod tests {
     }
 
     #[test]
+    fn a_tag_adds_neither_a_message_nor_a_field() {
+        let syslog = Syslog {
+            facility: 16,
+            dialect: Dialect::Rfc5424,
+            tag: "web 1\n<0>forged".into(),
+            hostname: "pi".into(),
+            utc_offset: 0,
+            is_counted: false,
+        };
+        let message = String::from_utf8(syslog.message(&line(b"hi"))).unwrap();
+        assert_eq!(message.lines().count(), 1);
+        assert_eq!(message.split(' ').nth(3), Some("web_1_<0>forged"));
+    }
+
+    #[test]
     fn syslog_has_its_dialects() {
         let pid = std::process::id();
         let told = |dialect, utc_offset| {

@@ -174,6 +174,7 @@ impl Catalog {
         }
         if spec.config_only {
             inherit::check_template(&mut spec)?;
+            macvlan::check_wired(&spec)?;
             return self.add(spec, now);
         }
         self.inherit(&mut spec)?;

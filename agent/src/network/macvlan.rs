@@ -83,13 +83,10 @@ pub(super) fn check<'a>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = &'a NetworkRecord>,
 ) -> Result<()> {
-    // A config-only network has no driver, and gives its parent to a macvlan one.
-    if spec.driver == DRIVER || spec.config_only {
-        check_wired(spec)?;
-    }
     if spec.driver != DRIVER {
         return Ok(());
     }
+    check_wired(spec)?;
     let Some(mode) = mode(spec) else {
         let asked = spec.options.get(MODE).map_or("", String::as_str);
         return Err(Error::invalid(format!(
@@ -123,7 +120,7 @@ pub(super) fn check<'a>(
 
 /// An access point drops frames from any MAC address but that of its station. Only
 /// mode passthru uses that one.
-fn check_wired(spec: &NetworkSpec) -> Result<()> {
+pub(super) fn check_wired(spec: &NetworkSpec) -> Result<()> {
     let Some(link) = named(spec).filter(|_| mode(spec) != Some(MacVlanMode::Passthrough)) else {
         return Ok(());
     };

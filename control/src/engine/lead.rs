@@ -56,6 +56,8 @@ pub(super) struct Lead {
 /// of changes is batched: the pause after a rebuild is 1 ms for so many services and
 /// networks.
 const ENTRIES_PER_REST_MS: usize = 4;
+/// A swarm with no more entries never pauses.
+const UNBATCHED_ENTRIES: usize = 16;
 /// The longest such pause, in ms.
 const DIRECTORY_REST_MS_MAX: u64 = 1_000;
 
@@ -115,8 +117,8 @@ impl Tally {
 impl Lead {
     fn rebuild_bulletin(&mut self, now: Millis, state: &State) {
         let mut common = bulletin(state);
-        let rest_ms =
-            ((common.directory.len() + common.networks.len()) / ENTRIES_PER_REST_MS) as u64;
+        let entries = common.directory.len() + common.networks.len();
+        let rest_ms = (entries.saturating_sub(UNBATCHED_ENTRIES) / ENTRIES_PER_REST_MS) as u64;
         self.directory_rests_until = now.plus(rest_ms.min(DIRECTORY_REST_MS_MAX));
         self.is_directory_stale = false;
         common.version = self.common.version;

@@ -1,4 +1,4 @@
-//! Decides whom this node believes when the swarm's worker access is not `full`.
+//! Decides which nodes this node trusts when the swarm's worker access is not `full`.
 //!
 //! A demoted manager keeps its old certificate until it expires, so the role in a
 //! certificate is not enough: the sender must also be a manager today.
@@ -19,7 +19,7 @@ impl Engine {
         before != self.restrictions.as_ref().map(|of| of.access)
     }
 
-    /// Has gossip believe only managers about other nodes.
+    /// Makes gossip accept claims about other nodes only from managers.
     pub(super) fn restrict_gossip(&mut self) {
         let trusted = self
             .restrictions

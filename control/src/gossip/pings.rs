@@ -86,7 +86,7 @@ impl Pings {
 }
 
 impl Gossip {
-    /// Believes only these members about other nodes; `None`: believes all.
+    /// Accepts claims about other nodes only from these members; `None`: from all.
     pub(crate) fn trust_only(&mut self, trusted: Option<BTreeSet<NodeId>>) {
         self.pings.trusted = trusted;
     }
@@ -172,7 +172,7 @@ impl Gossip {
         }
     }
 
-    /// Returns the part of `members` that `from` is believed about, and starts to
+    /// Returns the part of `members` that `from` is trusted with, and starts to
     /// check the rest.
     pub(super) fn vet(
         &mut self,

@@ -1,4 +1,4 @@
-//! Bounds the tasks that a node takes, whatever it is told.
+//! Bounds the tasks that a node takes, whatever the leader assigns.
 //!
 //! The planner keeps within a node's room by itself. These checks cover a leader
 //! or a log of an older version.

@@ -48,7 +48,7 @@ impl Blobs {
         let drafts = root.join("blobs/ingest");
         make_folder(&folder)?;
         make_folder(&drafts)?;
-        // Emptied, not made anew: a full disk may not give the freed block back.
+        // Emptied, not recreated: a full disk may not give the freed block back.
         for draft in fs::read_dir(&drafts).into_iter().flatten().flatten() {
             let path = draft.path();
             if let Err(e) = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {

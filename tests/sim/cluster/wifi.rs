@@ -65,8 +65,8 @@ impl Cluster {
             if let Some(leader) = leader.filter(|leader| self.is_open(via, *leader)) {
                 match self.ask_within(leader, request.clone(), About::Other, 60_000) {
                     Some(Ok(_)) => return,
-                    Some(Err(refusal))
-                        if [NO_LEADER, NOT_THE_LEADER].contains(&&*refusal.message) => {}
+                    Some(Err(refusal)) if refusal.message == NO_LEADER => {}
+                    Some(Err(refusal)) if refusal.message.starts_with(NOT_THE_LEADER) => {}
                     other => panic!("a write is not served: {other:?}"),
                 }
             }

@@ -44,17 +44,16 @@ fn who_is_said_to_have_left_objects_whatever_the_number() {
 
 #[test]
 fn an_untrusted_member_has_no_other_member_marked_down() {
-    for (is_restricted, is_leaving) in [(false, false), (true, false), (true, true)] {
+    for (is_restricted, is_leaving) in [(false, true), (true, false), (true, true)] {
         let mut net = whole(23);
         for board in 0..5 {
             let trusted = is_restricted.then(|| [name(1)].into());
             net.act(board, |gossip, _| gossip.trust_only(trusted));
         }
         for _ in 0..30 {
-            let victim = identity::Identity {
-                is_leaving,
-                ..net.gossip(0).swim.me().clone()
-            };
+            let mut victim = net.gossip(0).swim.me().clone();
+            victim.incarnation += u64::from(is_leaving);
+            victim.is_leaving = is_leaving;
             let said = Say::Down(vec![foca::Member::down(victim)]).bytes();
             for board in [0, 1, 2, 4] {
                 net.act(board, |gossip, now| gossip.message(now, &name(3), &said));
