@@ -239,9 +239,9 @@ fn image(board: &Board, api: &Api, files: usize) {
     .ok();
     api.call(
         "POST",
-        "/containers/create?name=c",
+        "/containers/create?name=unpacked",
         Some(&json!({"Image": "files", "Cmd": ["none"]})),
     );
-    api.call("DELETE", "/containers/c", None);
+    api.call("DELETE", "/containers/unpacked", None);
     api.call("DELETE", "/images/files", None);
 }
