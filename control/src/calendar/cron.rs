@@ -87,7 +87,7 @@ impl Calendar {
             .collect();
         let Ok(parts) = <[&str; 5]>::try_from(parts) else {
             return Err(format!(
-                "{text:?} is no time of a crontab: it has five fields (minute, hour, day of the month, month, day of the week), such as \"30 3 * * 1-5\""
+                "{text:?} is not a cron schedule: write five fields (minute, hour, day of the month, month, day of the week), such as \"30 3 * * 1-5\""
             ));
         };
         let mut bits = [0; 5];
@@ -297,7 +297,7 @@ mod tests {
             assert_eq!(times(cron, "UTC", from, 3), wanted, "{cron}");
         }
         for (cron, why) in [
-            ("* * * *", "it has five fields"),
+            ("* * * *", "write five fields"),
             (
                 "60 * * * *",
                 "\"60\" is no minute: it is a number from 0 to 59",

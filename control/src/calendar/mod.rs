@@ -124,7 +124,7 @@ mod tests {
         for (all, why) in [
             (
                 &[("", "daily")][..],
-                "label skep.schedule: \"daily\" is no time",
+                "label skep.schedule: \"daily\" is not a cron schedule",
             ),
             (
                 &[("", "@daily"), (".zone", "Berlin")],

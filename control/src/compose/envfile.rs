@@ -1,12 +1,70 @@
-//! Files of variables: those that `env_file` names, and the `.env` beside a
-//! stack file.
+//! Reads the files that a service's `env_file` names.
+//!
+//! `docker stack` takes each value literally, while Compose reads the file as a
+//! `.env`. skep follows `docker stack`, warns where Compose would differ, and uses
+//! Compose's grammar for a file that only Compose accepts.
 
-use super::interpolate::{Lookup, substitute};
-use super::problem::{Place, Problem};
+use super::dotenv;
+use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
+use super::interpolate::Lookup;
+use std::collections::BTreeMap;
+
+/// Returns the file's variables. `is_raw`: the stack file asks for literal values.
+pub(super) fn read(
+    (path, text): (&str, &str),
+    is_raw: bool,
+    lookup: Lookup<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<BTreeMap<String, String>, String> {
+    let by_compose = || dotenv::parse(text, lookup).and_then(dotenv::DotEnv::complete);
+    let variables: BTreeMap<String, String> = match lines(text, lookup) {
+        Ok(pairs) if is_raw => pairs.into_iter().collect(),
+        Err(what) if is_raw => return Err(what),
+        Ok(pairs) => {
+            let literal: BTreeMap<String, String> = pairs.into_iter().collect();
+            let other = by_compose().map_or_else(|_| literal.clone(), |file| file.variables);
+            let mut differing: Vec<&str> = (literal.keys().chain(other.keys()))
+                .filter(|name| literal.get(*name) != other.get(*name))
+                .map(String::as_str)
+                .collect();
+            differing.sort_unstable();
+            differing.dedup();
+            if !differing.is_empty() {
+                warnings.push(format!(
+                    "{path}: {} read literally, with any quotes, comments, spaces and $, as by \
+                     docker stack; Compose reads that differently. Remove those characters, or \
+                     confirm them with `env_file: [{{path: FILE, format: raw}}]`",
+                    differing.join(", ")
+                ));
+            }
+            literal
+        }
+        Err(what) => {
+            let file = by_compose().map_err(|_| what)?;
+            let located = file.warnings.into_iter().map(|of| of.of_file(path));
+            warnings.extend(located.map(|problem| problem.to_string()));
+            file.variables
+        }
+    };
+    refuse_undecodable(variables)
+}
+
+pub(super) fn refuse_undecodable(
+    variables: BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, String> {
+    let is_bad = |text: &str| text.contains([UNDECODABLE, '\0']);
+    match variables
+        .iter()
+        .find(|(name, value)| is_bad(name) || is_bad(value))
+    {
+        Some((name, _)) => Err(format!("the variable {name:?} {SAVE_AS_UTF8}")),
+        None => Ok(variables),
+    }
+}
 
 /// `NAME=VALUE` lines as Docker's client reads them: the value is everything
 /// behind the sign, quotes too. A name alone has the value that `lookup` has.
-pub(super) fn lines(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, String> {
+fn lines(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, String> {
     let mut pairs = Vec::new();
     for line in text.trim_start_matches('\u{feff}').lines() {
         let line = line.trim_start();
@@ -26,71 +84,6 @@ pub(super) fn lines(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, Strin
         pairs.extend(value.map(|value| (name.to_owned(), value)));
     }
     Ok(pairs)
-}
-
-/// A `.env` as Compose reads it: comments, `export`, quotes, and variables
-/// unless they stand in single quotes.
-pub(super) fn dot_env(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, Problem> {
-    let mut pairs: Vec<(String, String)> = Vec::new();
-    for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-        let place = Place {
-            line: number + 1,
-            column: 1,
-        };
-        let wrong = |what: String| Problem::new(place, what);
-        let line = line.trim();
-        let line = line.strip_prefix("export ").map_or(line, str::trim_start);
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let Some((name, value)) = line.split_once('=') else {
-            continue;
-        };
-        let (name, value) = (name.trim_end(), value.trim_start());
-        if name.is_empty() || name.contains([' ', '\t']) {
-            return Err(wrong("no variable name before the sign =".to_owned()));
-        }
-        let known = |name: &str| {
-            let earlier = pairs.iter().rev().find(|(known, _)| known == name);
-            lookup(name).or_else(|| earlier.map(|(_, value)| value.clone()))
-        };
-        let value = match quoted(value, '\'') {
-            Some(literal) => literal.to_owned(),
-            None => match quoted(value, '"') {
-                Some(text) => substitute(&unescaped(text), &known).map_err(wrong)?,
-                None => substitute(without_comment(value), &known).map_err(wrong)?,
-            },
-        };
-        pairs.push((name.to_owned(), value));
-    }
-    Ok(pairs)
-}
-
-/// What stands between two `quote`s at the start.
-fn quoted(value: &str, quote: char) -> Option<&str> {
-    let inner = value.strip_prefix(quote)?;
-    let mut before = ' ';
-    for (at, c) in inner.char_indices() {
-        if c == quote && (before != '\\' || quote == '\'') {
-            return Some(&inner[..at]);
-        }
-        before = c;
-    }
-    None
-}
-
-fn unescaped(text: &str) -> String {
-    let escapes = [("\\n", "\n"), ("\\t", "\t"), ("\\\"", "\""), ("\\$", "$$")];
-    escapes
-        .iter()
-        .fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
-}
-
-fn without_comment(value: &str) -> &str {
-    if value.starts_with('#') {
-        return "";
-    }
-    value.split(" #").next().unwrap_or_default().trim_end()
 }
 
 #[cfg(test)]
@@ -118,19 +111,27 @@ mod tests {
     }
 
     #[test]
-    fn a_dot_env_has_quotes_comments_and_variables() {
-        let text = "export A=1 # one\nB='$A #'\nC=\"$A\\\"\\n\"\nD=${HOME}/x\nE=#\nF = g\n";
-        let read = ["A=1", "B=$A #", "C=1\"\n", "D=/root/x", "E=", "F=g"];
+    fn a_difference_from_compose_is_warned_of_without_the_value() {
+        let mut warnings = Vec::new();
+        let file = ("a.env", "A=\"secret\"\nB=2\nC=3 # three");
         assert_eq!(
-            dot_env(text, &home).map(shown),
-            Ok(read.map(str::to_owned).into())
+            read(file, true, &home, &mut warnings).unwrap()["A"],
+            "\"secret\""
         );
-        let problem = dot_env("A=1\nB=${", &home).expect_err("it is not closed");
-        assert!(
-            problem
-                .of_file(".env")
-                .to_string()
-                .starts_with(".env:2:1: has an invalid")
+        assert!(warnings.is_empty());
+        assert_eq!(
+            read(file, false, &home, &mut warnings).unwrap()["C"],
+            "3 # three"
         );
+        assert!(warnings[0].starts_with("a.env: A, C read literally"));
+        assert!(!warnings[0].contains("secret"));
+    }
+
+    #[test]
+    fn a_file_that_only_compose_accepts_is_read_its_way() {
+        let read = |text: &str| read(("a.env", text), false, &home, &mut Vec::new());
+        assert_eq!(read("export A=\"a b\"").unwrap()["A"], "a b");
+        assert_eq!(read("# \u{ffff}\nA=1").unwrap()["A"], "1");
+        assert!(read("A=\u{ffff}").unwrap_err().contains("not UTF-8"));
     }
 }

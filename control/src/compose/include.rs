@@ -9,7 +9,7 @@ use super::node::{Entry, Node, Value};
 use super::part::{Dropped, unknown};
 use super::problem::{Place, Problem};
 use super::select::Base;
-use super::{File, PROFILES, Surroundings, envfile, interpolate, read, settle};
+use super::{File, PROFILES, Surroundings, dotenv, interpolate, read, settle};
 use std::collections::BTreeMap;
 
 /// Most files that a stack is made of: the largest in public use have ten.
@@ -49,7 +49,7 @@ fn add(
         if other.is_first {
             apart = all.len();
         }
-        let name = settle::absolute(&own.folder, &other.path);
+        let name = settle::absolute(&own.folder, &settle::in_home(&other.path, &own));
         let (word, verb) = word(other.is_base);
         let wrong = |what: String| {
             let problem = Problem::new(other.place, what).within(word);
@@ -68,7 +68,7 @@ fn add(
             Ok(text) => text,
             Err(why) => return wrong(format!("open {name}: {why}")),
         };
-        let folder = settle::absolute(&own.folder, &other.from);
+        let folder = settle::absolute(&own.folder, &settle::in_home(&other.from, &own));
         let mut variables = match other.is_base {
             true => BTreeMap::new(),
             false => variables(&file.name, &other, &folder, &own, fetch)?,
@@ -102,7 +102,7 @@ fn variables(
 ) -> Result<BTreeMap<String, String>, Problem> {
     let mut texts = Vec::new();
     for (place, path) in &included.env_files {
-        let path = settle::absolute(&own.folder, path);
+        let path = settle::absolute(&own.folder, &settle::in_home(path, own));
         let text = fetch(&path).map_err(|why| {
             let problem = Problem::new(*place, format!("open {path}: {why}"));
             problem.within("env_file").within("include").of_file(name)
@@ -120,8 +120,8 @@ fn variables(
             let earlier = || variables.get(name).cloned();
             own.variable(name).or_else(earlier)
         };
-        let pairs = envfile::dot_env(&text, &known);
-        variables.extend(pairs.map_err(|problem| problem.of_file(&path))?);
+        let pairs = dotenv::parse(&text, &known).and_then(dotenv::DotEnv::complete);
+        variables.extend(pairs.map_err(|problem| problem.of_file(&path))?.variables);
     }
     // Which profiles are active is said for the whole stack.
     variables.remove(PROFILES);
@@ -156,11 +156,15 @@ fn named(file: &File, surroundings: &Surroundings) -> Result<Vec<Named>, Problem
     if !says("include") && !says("extends") {
         return Ok(all);
     }
+    let lookup = |name: &str| surroundings.variable(name);
+    // The warnings are collected when the whole file is read.
     let fill = |node: &mut Node| match surroundings.interpolates {
-        true => interpolate::interpolate(node, &|name| surroundings.variable(name)),
+        true => interpolate::interpolate(node, &lookup, &mut Vec::new()),
         false => Ok(()),
     };
-    let top = read::document(&file.text).map_err(|problem| problem.of_file(&file.name))?;
+    let located = |problem: Problem| problem.of_file(&file.name);
+    let (top, _) = read::document(&file.text)
+        .map_err(|problem| super::with_cause(located(problem), std::slice::from_ref(file)))?;
     for Entry { key, mut node, .. } in top {
         match key.as_str() {
             "services" => all.extend(extended(node, &fill)),

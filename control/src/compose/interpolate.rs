@@ -1,34 +1,62 @@
 //! Variables in a stack file's values: `$NAME`, `${NAME}`, and with `:-`, `-`,
 //! `:?`, `?`, `:+` and `+` what stands in for them.
 //!
-//! Keys are left alone, and so is `$$`, which is one sign. What stands in is
-//! taken as it is, but for `${...}` in it: passwords in defaults are full of
-//! dollars.
+//! Keys are left alone, and `$$` is one dollar sign. Stack files follow the grammar
+//! of `docker stack`, and env files that of Compose.
 
+use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::node::{Node, Value};
 use super::problem::Problem;
 
-/// Braces inside each other's defaults.
+/// Deepest nesting of `${...}` in defaults.
 const NESTED_MAX: usize = 16;
+/// Longest value after substitution, in bytes. Variables that are defined by each
+/// other can double in size with every line.
+const VALUE_BYTES_MAX: usize = 4 << 20;
 
 /// The value of a variable, if it is set.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Fills in every text of `node`.
-pub(super) fn interpolate(node: &mut Node, lookup: Lookup<'_>) -> Result<(), Problem> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grammar {
+    /// A stray `$` is an error. In a default, only `${...}` is substituted.
+    Stack,
+    /// A stray `$` stays. A default is substituted like any other text.
+    Compose,
+}
+
+/// Substitutes the variables in every text of `node`.
+pub(super) fn interpolate(
+    node: &mut Node,
+    lookup: Lookup<'_>,
+    warnings: &mut Vec<Problem>,
+) -> Result<(), Problem> {
+    let place = node.place;
     match &mut node.value {
         Value::Text(text) if text.contains('$') => {
-            let filled = substitute(text, lookup);
-            *text = filled.map_err(|what| Problem::new(node.place, what))?;
+            let filled = substitute(text, Grammar::Stack, lookup);
+            let filled = filled.map_err(|what| Problem::new(place, what))?;
+            if filled.text.contains(UNDECODABLE) {
+                let what = format!("uses a variable whose value in .env {SAVE_AS_UTF8}");
+                return Err(Problem::new(place, what));
+            }
+            warnings.extend(filled.warnings().map(|what| Problem::new(place, what)));
+            let by_compose = substitute(text, Grammar::Compose, lookup);
+            if by_compose.is_ok_and(|other| other.text != filled.text) {
+                let what = "a $ in this default is kept as it is, while Compose would substitute \
+                    it: write ${NAME} for a variable";
+                warnings.push(Problem::new(place, what));
+            }
+            *text = filled.text;
         }
         Value::List(items) => {
             for (number, item) in items.iter_mut().enumerate() {
-                interpolate(item, lookup).map_err(|p| p.within(number.to_string()))?;
+                interpolate(item, lookup, warnings).map_err(|p| p.within(number.to_string()))?;
             }
         }
         Value::Map(entries) => {
             for entry in entries {
-                interpolate(&mut entry.node, lookup).map_err(|p| p.within(&entry.key))?;
+                interpolate(&mut entry.node, lookup, warnings).map_err(|p| p.within(&entry.key))?;
             }
         }
         _ => {}
@@ -36,54 +64,149 @@ pub(super) fn interpolate(node: &mut Node, lookup: Lookup<'_>) -> Result<(), Pro
     Ok(())
 }
 
-/// `text` with its variables filled in, or what is wrong with it.
-pub(super) fn substitute(text: &str, lookup: Lookup<'_>) -> Result<String, String> {
-    let mut filled = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        filled += &rest[..at];
-        rest = &rest[at + 1..];
-        if let Some(after) = rest.strip_prefix('$') {
-            filled.push('$');
-            rest = after;
-        } else if let Some(after) = rest.strip_prefix('{') {
-            let end = closing(after).ok_or_else(|| invalid(text))?;
-            filled += &braced(&after[..end], lookup)?.ok_or_else(|| invalid(text))?;
-            rest = &after[end + 1..];
-        } else {
-            let (name, after) = name(rest).ok_or_else(|| invalid(text))?;
-            filled += &lookup(name).unwrap_or_default();
-            rest = after;
-        }
+/// A text after substitution.
+#[derive(Debug, Default)]
+pub(super) struct Filled {
+    pub(super) text: String,
+    /// Variables that were replaced by nothing, because they are not set.
+    unset: Vec<String>,
+}
+
+impl Filled {
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.unset.iter().map(|name| {
+            format!(
+                "the variable {name:?} is not set, so it is replaced by an empty string: \
+                 set it, or write $$ for a dollar sign"
+            )
+        })
     }
-    Ok(filled + rest)
 }
 
-fn invalid(text: &str) -> String {
-    format!(
-        "has an invalid interpolation format: {text:?}; you may need to escape any $ with another $"
-    )
+/// Substitutes the variables in `text`.
+pub(super) fn substitute(
+    text: &str,
+    grammar: Grammar,
+    lookup: Lookup<'_>,
+) -> Result<Filled, String> {
+    let mut substitution = Substitution {
+        whole: text,
+        grammar,
+        lookup,
+        filled: Filled::default(),
+    };
+    substitution.expand(text, 0)?;
+    Ok(substitution.filled)
 }
 
-/// Where the brace ends that is open at the start.
-fn closing(text: &str) -> Option<usize> {
-    let mut depth = 1;
-    let mut before = ' ';
-    for (at, c) in text.char_indices() {
-        match c {
-            '{' if before == '$' => depth += 1,
-            '}' => depth -= 1,
-            _ => {}
-        }
-        if depth == 0 {
-            return Some(at);
-        }
+struct Substitution<'a> {
+    whole: &'a str,
+    grammar: Grammar,
+    lookup: Lookup<'a>,
+    filled: Filled,
+}
+
+impl Substitution<'_> {
+    /// Appends `text`, which stands inside `depth` defaults.
+    fn expand(&mut self, text: &str, depth: usize) -> Result<(), String> {
         if depth > NESTED_MAX {
-            return None;
+            return Err(self.invalid());
         }
-        before = c;
+        let is_literal = self.grammar == Grammar::Stack && depth > 0;
+        let mut rest = text;
+        while let Some((before, after)) = rest.split_once('$') {
+            self.push(before)?;
+            rest = if let Some(inner) = after.strip_prefix('{') {
+                let end = self.closing(inner).ok_or_else(|| self.invalid())?;
+                self.braced(&inner[..end], depth)?;
+                &inner[end + 1..]
+            } else if after.starts_with(if is_literal { "${" } else { "$" }) {
+                self.push("$")?;
+                &after[1..]
+            } else if let Some((name, after)) = name(after).filter(|_| !is_literal) {
+                self.variable(name)?;
+                after
+            } else if is_literal || self.grammar == Grammar::Compose {
+                self.push("$")?;
+                after
+            } else {
+                return Err(self.invalid());
+            };
+        }
+        self.push(rest)
     }
-    None
+
+    fn push(&mut self, text: &str) -> Result<(), String> {
+        if self.filled.text.len() + text.len() > VALUE_BYTES_MAX {
+            return Err(format!(
+                "has more than {VALUE_BYTES_MAX} bytes with its variables substituted"
+            ));
+        }
+        self.filled.text += text;
+        Ok(())
+    }
+
+    fn variable(&mut self, name: &str) -> Result<(), String> {
+        match (self.lookup)(name) {
+            Some(value) => return self.push(&value),
+            None => self.filled.unset.push(name.to_owned()),
+        }
+        Ok(())
+    }
+
+    /// Appends the value of `${expression}`.
+    fn braced(&mut self, expression: &str, depth: usize) -> Result<(), String> {
+        let (name, rest) = name(expression).ok_or_else(|| self.invalid())?;
+        let value = (self.lookup)(name);
+        // With a colon, an empty value counts as unset.
+        let (value, operation) = match rest.strip_prefix(':') {
+            Some(operation) => (value.filter(|value| !value.is_empty()), operation),
+            None if rest.is_empty() => return self.variable(name),
+            None => (value, rest),
+        };
+        match (operation.split_at_checked(1), value) {
+            (Some(("-" | "?", _)), Some(value)) => self.push(&value),
+            (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => {
+                self.expand(text, depth + 1)
+            }
+            (Some(("+", _)), None) => Ok(()),
+            (Some(("?", message)), None) => Err(format!(
+                "required variable {name} is missing a value: {message}"
+            )),
+            _ => Err(self.invalid()),
+        }
+    }
+
+    /// Finds the brace that closes the one before `text`. Compose pairs all braces,
+    /// within one line, and takes the line's last if they do not pair up.
+    fn closing(&self, text: &str) -> Option<usize> {
+        let is_compose = self.grammar == Grammar::Compose;
+        let (mut depth, mut before, mut last) = (1, ' ', None);
+        for (at, c) in text.char_indices() {
+            match c {
+                '\n' if is_compose => break,
+                // Compose skips the character after an opening brace.
+                _ if is_compose && before == '{' => {
+                    last = if c == '}' { Some(at) } else { last };
+                    before = ' ';
+                    continue;
+                }
+                '{' if is_compose || before == '$' => depth += 1,
+                '}' if depth == 1 => return Some(at),
+                '}' => (depth, last) = (depth - 1, Some(at)),
+                _ => {}
+            }
+            before = c;
+        }
+        last.filter(|_| is_compose)
+    }
+
+    fn invalid(&self) -> String {
+        format!(
+            "has an invalid interpolation format: {:?}; you may need to escape any $ with another $",
+            self.whole
+        )
+    }
 }
 
 /// A variable's name at the start, and what follows.
@@ -96,62 +219,17 @@ fn name(text: &str) -> Option<(&str, &str)> {
     Some(text.split_at(end.unwrap_or(text.len())))
 }
 
-/// What stands between braces; `None` if it makes no sense.
-fn braced(expression: &str, lookup: Lookup<'_>) -> Result<Option<String>, String> {
-    let Some((name, rest)) = name(expression) else {
-        return Ok(None);
-    };
-    let value = lookup(name);
-    // With a colon, an empty value is as good as none.
-    let (given, operation) = match rest.strip_prefix(':') {
-        Some(operation) => (value.clone().filter(|v| !v.is_empty()), operation),
-        None if rest.is_empty() => return Ok(Some(value.unwrap_or_default())),
-        None => (value.clone(), rest),
-    };
-    let filled = match (operation.split_at_checked(1), given) {
-        (Some(("-", _)) | Some(("?", _)), Some(value)) => value,
-        (Some(("-", default)), None) => nested(default, lookup)?,
-        (Some(("+", instead)), Some(_)) => nested(instead, lookup)?,
-        (Some(("+", _)), None) => String::new(),
-        (Some(("?", message)), None) => {
-            return Err(format!(
-                "required variable {name} is missing a value: {message}"
-            ));
-        }
-        _ => return Ok(None),
-    };
-    Ok(Some(filled))
-}
-
-/// `text` with only `${...}` filled in.
-fn nested(text: &str, lookup: Lookup<'_>) -> Result<String, String> {
-    let mut filled = String::new();
-    let mut rest = text;
-    while let Some(at) = rest.find("${") {
-        let after = &rest[at + 2..];
-        if let Some(before) = rest[..at].strip_suffix('$') {
-            filled = filled + before + "${";
-            rest = after;
-            continue;
-        }
-        let end = closing(after).ok_or_else(|| invalid(text))?;
-        filled += &rest[..at];
-        filled += &braced(&after[..end], lookup)?.ok_or_else(|| invalid(text))?;
-        rest = &after[end + 1..];
-    }
-    Ok(filled + rest)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn with(text: &str) -> Result<String, String> {
-        substitute(text, &|name| match name {
+        let lookup = |name: &str| match name {
             "A" => Some("1".to_owned()),
             "EMPTY" => Some(String::new()),
             _ => None,
-        })
+        };
+        substitute(text, Grammar::Stack, &lookup).map(|filled| filled.text)
     }
 
     #[test]

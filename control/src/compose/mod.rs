@@ -10,8 +10,9 @@
 //!
 //! | module | does |
 //! |---|---|
+//! | `encoding`, `yaml` | bytes become text, and text becomes YAML events |
 //! | `read`, `node` | YAML becomes a tree whose values know where they stand |
-//! | `interpolate`, `envfile` | variables |
+//! | `interpolate`, `dotenv`, `envfile` | variables |
 //! | `include`, `select` | other files; which services there are |
 //! | `words`, `beyond` | keys of other Compose files, and those of this cluster alone |
 //! | `model`, `part` | what there is; how each part is read, merged and printed |
@@ -19,6 +20,8 @@
 //! | `specs` | what the cluster is asked for |
 
 mod beyond;
+mod dotenv;
+mod encoding;
 mod envfile;
 mod include;
 mod interpolate;
@@ -40,10 +43,12 @@ mod shell;
 mod specs;
 mod value;
 mod words;
+mod yaml;
 
 #[cfg(test)]
 mod tests;
 
+pub use encoding::decode;
 pub use include::{Fetch, with_included};
 pub use model::*;
 pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOptions};
@@ -100,13 +105,19 @@ pub struct Surroundings {
 impl Surroundings {
     /// Adds the variables of a `.env` file that the environment does not set.
     pub fn add_dot_env(&mut self, file: &File) -> Result<(), Problem> {
-        let lookup = |name: &str| self.environment.get(name).cloned();
-        let pairs =
-            envfile::dot_env(&file.text, &lookup).map_err(|problem| problem.of_file(&file.name))?;
-        let mut environment: BTreeMap<String, String> = pairs.into_iter().collect();
-        environment.append(&mut self.environment);
-        self.environment = environment;
-        Ok(())
+        self.read_dot_env(file).map(|_warnings| ())
+    }
+
+    /// As [`Self::add_dot_env`], and returns the warnings about the file.
+    pub fn read_dot_env(&mut self, file: &File) -> Result<Vec<String>, Problem> {
+        let mut read = dotenv::parse(&file.text, &|name| self.variable(name))
+            .map_err(|problem| problem.of_file(&file.name))?;
+        read.variables.append(&mut self.environment);
+        self.environment = read.variables;
+        let warnings = read.skipped.into_iter().chain(read.warnings);
+        Ok(warnings
+            .map(|of| of.of_file(&file.name).to_string())
+            .collect())
     }
 
     fn variable(&self, name: &str) -> Option<String> {
@@ -166,6 +177,27 @@ pub struct Loaded {
 /// Reads stack files; the first decides on nothing but the order. What they
 /// include and extend is to be among them: see [`with_included`].
 pub fn read(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem> {
+    let mut draft = read_all(files, surroundings).map_err(|problem| with_cause(problem, files))?;
+    let false_spaces = files.iter().filter_map(false_space);
+    let warnings = &mut draft.remarks.warnings;
+    warnings.extend(false_spaces.map(|problem| problem.to_string()));
+    Ok(draft)
+}
+
+fn false_space(file: &File) -> Option<Problem> {
+    encoding::false_space(&file.text).map(|problem| problem.of_file(&file.name))
+}
+
+/// An invisible character makes the parser report something else, so name it too.
+fn with_cause(problem: Problem, files: &[File]) -> Problem {
+    let file = files.iter().find(|file| file.name == problem.file);
+    match file.and_then(false_space) {
+        Some(cause) => problem.followed_by(&cause),
+        None => problem,
+    }
+}
+
+fn read_all(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem> {
     let mut draft = Draft {
         files: Vec::new(),
         sources: Vec::new(),
@@ -289,14 +321,21 @@ fn parse(
     remarks: &mut Remarks,
 ) -> Result<(Node, Selection), Problem> {
     let mut selection = Selection::default();
+    let (entries, more) = read::document(&file.text)?;
     let mut top = Node {
         place: Place { line: 1, column: 1 },
-        value: Value::Map(read::document(&file.text)?),
+        value: Value::Map(entries),
         ..Node::default()
     };
+    let ignored = "only the first YAML document is read, as by docker stack, so the rest is \
+        ignored: merge it into the first, or move it to a second file";
+    let mut warnings = Vec::from_iter(more.map(|place| Problem::new(place, ignored)));
     if surroundings.interpolates {
-        interpolate::interpolate(&mut top, &|name| surroundings.variable(name))?;
+        let lookup = |name: &str| surroundings.variable(name);
+        interpolate::interpolate(&mut top, &lookup, &mut warnings)?;
     }
+    let located = warnings.into_iter().map(|of| of.of_file(&file.name));
+    remarks.warnings.extend(located.map(|of| of.to_string()));
     if let Value::Map(entries) = &mut top.value {
         let asked = beyond::Asked::of(entries)?;
         // What it names was read before.
@@ -345,13 +384,17 @@ impl Draft {
         read: &BTreeMap<String, Result<String, String>>,
     ) -> Result<Loaded, Problem> {
         let mut whole: Option<Stack> = None;
+        let mut remarks = self.remarks;
         for layer in self.files {
             let mut stack = layer.stack;
             for (service_name, service) in &mut stack.services {
-                settle::named_files(service, &layer.surroundings, read).map_err(|problem| {
-                    let problem = problem.within(service_name).within("services");
-                    problem.of_file(&layer.name).located(&self.sources)
-                })?;
+                let warnings = &mut remarks.warnings;
+                settle::named_files(service, &layer.surroundings, read, warnings).map_err(
+                    |problem| {
+                        let problem = problem.within(service_name).within("services");
+                        problem.of_file(&layer.name).located(&self.sources)
+                    },
+                )?;
             }
             match &mut whole {
                 Some(whole) => whole.add(stack),
@@ -363,9 +406,13 @@ impl Draft {
         for service in stack.services.values_mut() {
             beyond::wait(service, &names);
         }
-        let mut remarks = self.remarks;
         remarks.warnings.extend(specs::passed_over(&stack));
         remarks.warnings.extend(specs::discarded(&stack));
+        // Several services may share a file or an anchor.
+        let mut seen = BTreeSet::new();
+        remarks
+            .warnings
+            .retain(|warning| seen.insert(warning.clone()));
         Ok(Loaded {
             stack,
             remarks,

@@ -116,13 +116,13 @@ impl Node {
     /// Docker's words for a value of another type.
     pub(super) fn must_be(&self, what: &str) -> Problem {
         let found = match &self.value {
-            Value::Null => "nothing".to_owned(),
+            Value::Null => return self.wrong(format!("must be {what}, but has no value")),
             Value::Text(text) => format!("{:?}", shortened(text)),
             Value::List(_) => "a list".to_owned(),
             Value::Map(_) => "a mapping".to_owned(),
             scalar => super::scalar::shown(scalar).unwrap_or_default(),
         };
-        self.wrong(format!("must be {what}, and is {found}"))
+        self.wrong(format!("must be {what}, not {found}"))
     }
 
     /// The entries of a mapping; none where nothing stands.
@@ -150,9 +150,7 @@ impl Node {
             Value::Null | Value::List(_) | Value::Map(_) => Err(self.must_be("a string")),
             scalar => {
                 let shown = super::scalar::shown(scalar).unwrap_or_default();
-                Err(self.wrong(format!(
-                    "must be a string, and is {shown}: put it in quotes"
-                )))
+                Err(self.wrong(format!("must be a string, not {shown}: put it in quotes")))
             }
         }
     }

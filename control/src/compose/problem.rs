@@ -36,6 +36,12 @@ impl Problem {
         self
     }
 
+    /// Adds a second problem as a further line.
+    pub(super) fn followed_by(mut self, other: &Self) -> Self {
+        self.what = format!("{}\n{other}", self.what);
+        self
+    }
+
     pub(super) fn of_file(mut self, name: &str) -> Self {
         name.clone_into(&mut self.file);
         self

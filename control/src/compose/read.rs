@@ -7,8 +7,8 @@
 
 use super::node::{Entry, Merge, Node, Value};
 use super::problem::{Place, Problem};
-use super::scalar;
-use saphyr_parser::{Event, Marker, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
+use super::yaml::{self, CORE_TAG, Event, Kind};
+use super::{encoding, scalar};
 use std::collections::BTreeMap;
 
 /// Bytes of one stack file. The largest in public use have some 100 kB.
@@ -18,11 +18,10 @@ pub const FILE_BYTES_MAX: usize = 1 << 20;
 const WEIGHT_MAX: usize = 200_000;
 /// Bytes of text that weigh as much as a value.
 const TEXT_PER_WEIGHT: usize = 32;
-/// Lists and mappings inside each other; the format itself needs 9.
-const DEPTH_MAX: usize = 64;
 
-/// Reads the first document of `text`, whose top must be a mapping.
-pub(super) fn document(text: &str) -> Result<Vec<Entry>, Problem> {
+/// Reads the first document of `text`, whose top must be a mapping. Also returns
+/// where a second document starts.
+pub(super) fn document(text: &str) -> Result<(Vec<Entry>, Option<Place>), Problem> {
     let start = Place { line: 1, column: 1 };
     if text.len() > FILE_BYTES_MAX {
         return Err(Problem::new(
@@ -34,87 +33,88 @@ pub(super) fn document(text: &str) -> Result<Vec<Entry>, Problem> {
             ),
         ));
     }
+    encoding::check(text)?;
+    let document = yaml::parse(text)?;
     let mut composer = Composer {
-        parser: Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text)),
+        events: document.events.into_iter(),
         anchors: BTreeMap::new(),
         weight: 0,
-        depth: 0,
     };
-    loop {
-        let (event, span) = composer.next()?;
-        match event {
-            Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
-            Event::StreamEnd => return Err(Problem::new(start, NOT_A_MAPPING)),
-            event => {
-                let node = composer.node(event, span)?;
-                return match node.value {
-                    Value::Map(entries) => Ok(entries),
-                    _ => Err(node.wrong(NOT_A_MAPPING)),
-                };
-            }
-        }
+    let Some(first) = composer.events.next() else {
+        return Err(Problem::new(start, NOT_A_MAPPING));
+    };
+    let node = composer.node(first)?;
+    match node.value {
+        Value::Map(entries) => Ok((entries, document.more)),
+        _ => Err(node.wrong(NOT_A_MAPPING)),
     }
 }
 
 const NOT_A_MAPPING: &str = "top-level object must be a mapping, such as `services:`";
 
-struct Composer<'a> {
-    parser: Parser<'a, StrInput<'a>>,
-    /// What each anchor names, and its weight.
-    anchors: BTreeMap<usize, (Node, usize)>,
+struct Composer {
+    events: std::vec::IntoIter<Event>,
+    /// Each anchor's node and weight; `None` while the node is being read.
+    anchors: BTreeMap<String, Option<(Node, usize)>>,
     /// Of everything made so far.
     weight: usize,
-    depth: usize,
 }
 
-impl<'a> Composer<'a> {
-    fn next(&mut self) -> Result<(Event<'a>, Span), Problem> {
-        match self.parser.next_event() {
-            Some(event) => event.map_err(not_yaml),
-            None => Err(Problem::new(Place::default(), "ends too early")),
-        }
+impl Composer {
+    /// Returns the next event inside the current list or mapping, or `None` at its end.
+    fn next(&mut self) -> Option<Event> {
+        self.events.next().filter(|event| event.kind != Kind::End)
     }
 
-    /// The node that begins with `event`.
-    fn node(&mut self, event: Event<'a>, span: Span) -> Result<Node, Problem> {
-        let place = place(span.start);
+    /// The node that begins with `event`. The parser has bounded the depth.
+    fn node(&mut self, event: Event) -> Result<Node, Problem> {
+        let (place, tag) = (event.place, event.tag.as_deref());
         let before = self.weight;
         self.weigh(1, place)?;
-        let merge = merge(&event);
-        let (anchor, value) = match event {
-            Event::Alias(anchor) => {
-                // The parser refuses unknown names; an anchor that is still
-                // open would contain itself.
-                let weight = self.anchors.get(&anchor).map(|(_, weight)| *weight);
-                let contains_itself = || Problem::new(place, "an anchor's value contains itself");
-                self.weigh(weight.ok_or_else(contains_itself)?, place)?;
-                return Ok(self.anchors[&anchor].0.clone());
-            }
-            Event::Scalar(text, style, anchor, tag) => {
+        if let Some(anchor) = &event.anchor {
+            self.anchors.insert(anchor.clone(), None);
+        }
+        refuse_binary(tag, place)?;
+        let value = match event.kind {
+            Kind::Alias(anchor) => return self.alias(&anchor, place),
+            Kind::Scalar { text, is_plain } => {
                 self.weigh(text.len() / TEXT_PER_WEIGHT, place)?;
-                (anchor, scalar_value(&text, style, tag.as_deref(), place)?)
+                scalar_value(&text, is_plain, tag, place)?
             }
-            Event::SequenceStart(anchor, tag) => {
-                refuse_unknown(tag.as_deref(), place)?;
-                (anchor, self.nested(place, Self::list)?)
-            }
-            Event::MappingStart(anchor, tag) => {
-                refuse_unknown(tag.as_deref(), place)?;
-                (anchor, self.nested(place, Self::mapping)?)
-            }
-            _ => return Err(Problem::new(place, "a value is missing")),
+            Kind::ListStart => self.list()?,
+            Kind::MappingStart => self.mapping()?,
+            Kind::End => return Err(Problem::new(place, "a value is missing")),
         };
         let node = Node {
             place,
             value,
-            merge,
+            merge: tag.map_or(Merge::Both, merge_of),
         };
-        if anchor != 0 {
+        // An anchor of the same name inside the node is the later one, and stays.
+        let is_open = |anchor: &String| self.anchors.get(anchor).is_some_and(Option::is_none);
+        if let Some(anchor) = event.anchor.filter(is_open) {
             let weight = self.weight - before;
             self.weigh(weight, place)?;
-            self.anchors.insert(anchor, (node.clone(), weight));
+            self.anchors.insert(anchor, Some((node.clone(), weight)));
         }
         Ok(node)
+    }
+
+    fn alias(&mut self, anchor: &str, place: Place) -> Result<Node, Problem> {
+        let weight = match self.anchors.get(anchor) {
+            Some(Some((_, weight))) => *weight,
+            Some(None) => return Err(Problem::new(place, "an anchor's value contains itself")),
+            None => {
+                let what = format!(
+                    "yaml: unknown anchor '{anchor}' referenced: define &{anchor} above, \
+                     or put the value in quotes"
+                );
+                return Err(Problem::new(place, what));
+            }
+        };
+        self.weigh(weight, place)?;
+        let known = self.anchors.get(anchor).and_then(Option::as_ref);
+        Ok(known.map(|(node, _)| node.clone()).unwrap_or_default())
     }
 
     /// Refuses what would weigh too much, before it is made.
@@ -127,56 +127,37 @@ impl<'a> Composer<'a> {
         Ok(())
     }
 
-    fn nested(
-        &mut self,
-        place: Place,
-        read: fn(&mut Self) -> Result<Value, Problem>,
-    ) -> Result<Value, Problem> {
-        if self.depth == DEPTH_MAX {
-            let what = format!("more than {DEPTH_MAX} lists and mappings inside each other");
-            return Err(Problem::new(place, what));
-        }
-        self.depth += 1;
-        let value = read(self)?;
-        self.depth -= 1;
-        Ok(value)
-    }
-
     fn list(&mut self) -> Result<Value, Problem> {
         let mut items = Vec::new();
-        loop {
-            match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(Value::List(items)),
-                (event, span) => items.push(self.node(event, span)?),
-            }
+        while let Some(event) = self.next() {
+            items.push(self.node(event)?);
         }
+        Ok(Value::List(items))
     }
 
     fn mapping(&mut self) -> Result<Value, Problem> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut lines: BTreeMap<String, usize> = BTreeMap::new();
         let mut merged = None;
-        loop {
-            let (event, span) = self.next()?;
-            if event == Event::MappingEnd {
-                break;
-            }
-            let place = place(span.start);
+        while let Some(event) = self.next() {
+            let place = event.place;
             let merges = is_merge_key(&event);
-            let key = match &event {
-                Event::Scalar(text, ..) => {
-                    self.weigh(text.len() / TEXT_PER_WEIGHT, place)?;
-                    text.clone().into_owned()
-                }
-                _ => scalar::shown(&self.node(event, span)?.value)
-                    .ok_or_else(|| Problem::new(place, "a mapping's key must be a string"))?,
+            // A key keeps its spelling: `010` is not 8.
+            let spelled = match &event.kind {
+                Kind::Scalar { text, .. } => Some(text.clone()),
+                _ => None,
             };
+            let key = self.node(event)?;
+            let key = spelled
+                .or_else(|| scalar::shown(&key.value))
+                .ok_or_else(|| Problem::new(place, "a mapping's key must be a string"))?;
             if let Some(line) = lines.insert(key.clone(), place.line) {
                 let what = format!("mapping key {key:?} already defined at line {line}");
                 return Err(Problem::new(place, what));
             }
-            let (event, span) = self.next()?;
-            let node = self.node(event, span)?;
+            let missing = || Problem::new(place, "a value is missing");
+            let event = self.next().ok_or_else(missing)?;
+            let node = self.node(event)?;
             if merges {
                 merged = Some(node);
             } else {
@@ -214,36 +195,33 @@ fn merge_into(
     Ok(())
 }
 
-fn is_merge_key(event: &Event<'_>) -> bool {
-    match event {
-        Event::Scalar(text, style, _, tag) if text == "<<" => match tag {
-            Some(tag) => tag.is_yaml_core_schema() && tag.suffix == "merge",
-            None => *style == ScalarStyle::Plain,
-        },
+fn is_merge_key(event: &Event) -> bool {
+    match (&event.kind, &event.tag) {
+        (Kind::Scalar { text, .. }, _) if text != "<<" => false,
+        (Kind::Scalar { .. }, Some(tag)) => tag.strip_prefix(CORE_TAG) == Some("merge"),
+        (Kind::Scalar { is_plain, .. }, None) => *is_plain,
         _ => false,
     }
 }
 
 fn scalar_value(
     text: &str,
-    style: ScalarStyle,
-    tag: Option<&Tag>,
+    is_plain: bool,
+    tag: Option<&str>,
     place: Place,
 ) -> Result<Value, Problem> {
-    let plain = style == ScalarStyle::Plain;
     let Some(tag) = tag.filter(|tag| merge_of(tag) == Merge::Both) else {
-        return Ok(if plain {
+        return Ok(if is_plain {
             scalar::typed(text)
         } else {
             Value::text(text)
         });
     };
-    refuse_unknown(Some(tag), place)?;
-    if !tag.is_yaml_core_schema() {
+    let Some(core) = tag.strip_prefix(CORE_TAG) else {
         return Ok(Value::text(text));
-    }
+    };
     let value = scalar::typed(text);
-    let fits = match (tag.suffix.as_str(), &value) {
+    let fits = match (core, &value) {
         ("str" | "merge", _) => return Ok(Value::text(text)),
         ("null", Value::Null) | ("bool", Value::Bool(_)) | ("int", Value::Int(_)) => true,
         ("float", Value::Float(_) | Value::Int(_)) => true,
@@ -253,51 +231,30 @@ fn scalar_value(
     if fits {
         Ok(value)
     } else {
-        let what = format!("cannot decode {text:?} as a !!{}", tag.suffix);
+        let what = format!("cannot decode {text:?} as a !!{core}");
         Err(Problem::new(place, what))
     }
 }
 
-/// What the event's tag says of merging.
-fn merge(event: &Event<'_>) -> Merge {
-    match event {
-        Event::Scalar(_, _, _, tag)
-        | Event::SequenceStart(_, tag)
-        | Event::MappingStart(_, tag) => tag.as_deref().map_or(Merge::Both, merge_of),
-        _ => Merge::Both,
-    }
+/// The last part of a tag: `reset` of `!reset`.
+fn tag_name(tag: &str) -> &str {
+    tag.rsplit(['!', ':']).next().unwrap_or(tag)
 }
 
-fn merge_of(tag: &Tag) -> Merge {
-    match tag.suffix.as_str() {
+fn merge_of(tag: &str) -> Merge {
+    match tag_name(tag) {
         "reset" => Merge::Neither,
         "override" => Merge::New,
         _ => Merge::Both,
     }
 }
 
-/// Tags that nobody defines say nothing, as for Docker's client. What is in
-/// base 64 would lose its meaning if that were passed over.
-fn refuse_unknown(tag: Option<&Tag>, place: Place) -> Result<(), Problem> {
-    match tag.filter(|tag| tag.suffix == "binary") {
-        Some(tag) => Err(Problem::new(
-            place,
-            format!(
-                "the tag {:?} has no meaning in a stack file: leave it out",
-                tag.suffix
-            ),
-        )),
-        None => Ok(()),
+/// Unknown tags are ignored, as by Docker's client. Ignoring `!!binary` would leave
+/// the value in base 64.
+fn refuse_binary(tag: Option<&str>, place: Place) -> Result<(), Problem> {
+    if tag.map(tag_name) == Some("binary") {
+        let what = "the tag \"binary\" has no meaning in a stack file: leave it out";
+        return Err(Problem::new(place, what));
     }
-}
-
-fn place(marker: Marker) -> Place {
-    Place {
-        line: marker.line(),
-        column: marker.col() + 1,
-    }
-}
-
-fn not_yaml(error: ScanError) -> Problem {
-    Problem::new(place(*error.marker()), format!("yaml: {}", error.info()))
+    Ok(())
 }

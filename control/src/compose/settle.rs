@@ -6,7 +6,7 @@ use super::node::Node;
 use super::part::Extensions;
 use super::problem::{Place, Problem};
 use super::value::{EnvFile, External, Scalar};
-use super::{Layer, Remarks, Surroundings, envfile};
+use super::{Layer, Remarks, Surroundings, dotenv, encoding, envfile};
 use std::collections::BTreeMap;
 
 /// What a file without a version has.
@@ -85,11 +85,16 @@ pub(super) fn file(
     for (kind, (name, content)) in secrets.chain(configs) {
         let thing = Thing::new(kind, name);
         thing.settle(&mut content.external, &mut content.name, warnings)?;
+        content.file = in_home(&content.file, surroundings);
         thing.settle_source(content, &surroundings.folder)?;
         let variable = &mut content.environment;
         variable.value = surroundings.variable(&variable.name);
     }
     for (name, service) in &mut stack.services {
+        let env_files = service.env_file.0.iter_mut().map(|file| &mut file.path);
+        for path in env_files.chain(&mut service.label_file.0) {
+            *path = in_home(path, surroundings);
+        }
         mounts(service, surroundings, warnings)
             .map_err(|problem| problem.within("volumes").within(name).within("services"))?;
         let ports = service.ports.0.iter();
@@ -238,6 +243,16 @@ fn is_absolute_elsewhere(path: &str) -> bool {
     has_drive || path.starts_with("\\\\")
 }
 
+/// Expands a leading `~/`, as Compose does.
+pub(super) fn in_home(path: &str, surroundings: &Surroundings) -> String {
+    let rest = path.strip_prefix('~');
+    let rest = rest.filter(|rest| rest.is_empty() || rest.starts_with('/'));
+    match rest.zip(surroundings.variable("HOME")) {
+        Some((rest, home)) => home + rest,
+        None => path.to_owned(),
+    }
+}
+
 /// `path`, seen from `folder`; an absolute one stays as it is written.
 pub(super) fn absolute(folder: &str, path: &str) -> String {
     if path.starts_with('/') {
@@ -264,9 +279,12 @@ pub(super) fn named_files(
     service: &mut Service,
     surroundings: &Surroundings,
     read: &Read,
+    warnings: &mut Vec<String>,
 ) -> Result<(), Problem> {
-    environment(service, surroundings, read).map_err(|problem| problem.within("env_file"))?;
-    labels(service, surroundings, read).map_err(|problem| problem.within("label_file"))?;
+    environment(service, surroundings, read, warnings)
+        .map_err(|problem| problem.within("env_file"))?;
+    labels(service, surroundings, read, warnings)
+        .map_err(|problem| problem.within("label_file"))?;
     rights(service, surroundings, read).map_err(|problem| problem.within("security_opt"))
 }
 
@@ -285,6 +303,7 @@ fn environment(
     service: &mut Service,
     surroundings: &Surroundings,
     read: &Read,
+    warnings: &mut Vec<String>,
 ) -> Result<(), Problem> {
     let path_of = |file: &EnvFile| absolute(&surroundings.folder, &file.path);
     let is_there = |file: &EnvFile| matches!(read.get(&path_of(file)), Some(Ok(_)));
@@ -294,9 +313,11 @@ fn environment(
     for file in files {
         let path = path_of(file);
         let text = text_of(&path, file.place, read)?;
-        let lines = envfile::lines(text, &|name| surroundings.variable(name)).map_err(|what| {
-            Problem::new(file.place, format!("invalid env file ({path}): {what}"))
-        })?;
+        let lookup = |name: &str| surroundings.variable(name);
+        let lines =
+            envfile::read((&path, text), file.is_raw, &lookup, warnings).map_err(|what| {
+                Problem::new(file.place, format!("invalid env file ({path}): {what}"))
+            })?;
         environment.extend(lines.into_iter().map(|(name, value)| (name, Some(value))));
     }
     environment.append(&mut service.environment.0);
@@ -313,16 +334,24 @@ fn environment(
 
 /// Lays the containers' own labels over those of the files, which then are named
 /// no more: Docker's client would refuse them. Compose reads them as a `.env`.
-fn labels(service: &mut Service, surroundings: &Surroundings, read: &Read) -> Result<(), Problem> {
+fn labels(
+    service: &mut Service,
+    surroundings: &Surroundings,
+    read: &Read,
+    warnings: &mut Vec<String>,
+) -> Result<(), Problem> {
     let mut labels = BTreeMap::new();
     for path in std::mem::take(&mut service.label_file.0) {
         let path = absolute(&surroundings.folder, &path);
         let text = text_of(&path, Place::default(), read)?;
-        let pairs = envfile::dot_env(text, &|name| surroundings.variable(name));
-        labels.extend(pairs.map_err(|problem| {
-            let what = format!("invalid label file: {}", problem.of_file(&path));
-            Problem::new(Place::default(), what)
-        })?);
+        let invalid =
+            |what: String| Problem::new(Place::default(), format!("invalid label file: {what}"));
+        let file = dotenv::parse(text, &|name| surroundings.variable(name))
+            .map_err(|problem| invalid(problem.of_file(&path).to_string()))?;
+        let noted = file.skipped.into_iter().chain(file.warnings);
+        warnings.extend(noted.map(|problem| problem.of_file(&path).to_string()));
+        let pairs = envfile::refuse_undecodable(file.variables);
+        labels.extend(pairs.map_err(|what| invalid(format!("{path}: {what}")))?);
     }
     labels.append(&mut service.labels.0);
     service.labels.0 = labels;
@@ -338,6 +367,9 @@ fn rights(service: &mut Service, surroundings: &Surroundings, read: &Read) -> Re
         let path = absolute(&surroundings.folder, path);
         let text = text_of(&path, Place::default(), read);
         let text = text.map_err(|problem| problem.within(number.to_string()))?;
+        encoding::check(text).map_err(|problem| {
+            Problem::new(Place::default(), problem.of_file(&path).to_string())
+        })?;
         option.profile = Some(text.to_owned());
     }
     Ok(())

@@ -59,11 +59,11 @@ fn a_refusal_names_the_place_the_field_and_the_way_out() {
         ),
         (
             "user: 1000",
-            "3:11: services.web.user must be a string, and is 1000: put it in quotes",
+            "3:11: services.web.user must be a string, not 1000: put it in quotes",
         ),
         (
             "deploy: {replicas: many}",
-            "3:24: services.web.deploy.replicas must be an integer, and is \"many\"",
+            "3:24: services.web.deploy.replicas must be an integer, not \"many\"",
         ),
         (
             "ports:\n      - 80\n      - web:80",
@@ -79,11 +79,11 @@ fn a_refusal_names_the_place_the_field_and_the_way_out() {
         ),
         (
             "healthcheck: {interval: 5}",
-            "3:29: services.web.healthcheck.interval must be a string, and is 5: put it in quotes",
+            "3:29: services.web.healthcheck.interval must be a duration with a unit, such as 30s or 1m30s, not 5",
         ),
         (
             "healthcheck: {interval: 5 s}",
-            "3:29: services.web.healthcheck.interval must be a duration such as 1m30s, and is \"5 s\"",
+            "3:29: services.web.healthcheck.interval must be a duration with a unit, such as 30s or 1m30s, not \"5 s\"",
         ),
         (
             "hostname: ${NONE?is not set}",
@@ -990,4 +990,51 @@ fn services_of_other_files_are_extended() {
         let said = with(&text).expect_err(why).to_string();
         assert!(said.contains(why), "{said}");
     }
+}
+
+#[test]
+fn what_compose_reads_differently_is_warned_of() {
+    let warnings = |text: &str| load(&[text]).unwrap().remarks.warnings.join("\n");
+    let web = "services:\n  web:\n    image: web\n";
+    assert_eq!(
+        warnings(&format!("{web}    user: ${{NONE:-}}$TAG\n---\n")),
+        ""
+    );
+    for (more, warning) in [
+        (
+            "    user: to$ken\n",
+            "a.yml:4:11: the variable \"ken\" is not set",
+        ),
+        (
+            "    user: ${NONE:-$TAG}\n",
+            "a.yml:4:11: a $ in this default is kept",
+        ),
+        (
+            "---\nservices: {}\n",
+            "a.yml:5:1: only the first YAML document",
+        ),
+        (
+            "    labels:\n      \u{a0}a: b\n",
+            "a.yml:5:7: a no-break space",
+        ),
+    ] {
+        let found = warnings(&format!("{web}{more}"));
+        assert!(found.starts_with(warning), "{found}");
+    }
+    let error = refused(&format!("{web}    \u{a0}\u{a0}user: a\n"));
+    assert!(error.contains("\na.yml:4:5: a no-break space"), "{error}");
+}
+
+#[test]
+fn a_key_may_have_an_anchor() {
+    let web = service("labels: {&key a: b}\n    user: *key");
+    assert_eq!(web.user, "a");
+}
+
+#[test]
+fn a_tilde_in_a_path_is_the_home_directory() {
+    let error = refused("services:\n  web: {image: web, env_file: ~/a.env}");
+    assert!(error.contains("open /me/a.env"), "{error}");
+    let loaded = load(&["secrets:\n  key: {file: ~/key}"]).unwrap();
+    assert_eq!(loaded.stack.secrets["key"].file, "/me/key");
 }

@@ -63,9 +63,13 @@ pub struct Duration(pub i64);
 
 impl Part for Duration {
     fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
-        units::parse_duration(node.text()?)
+        let nanos = node
+            .text()
+            .ok()
+            .and_then(|text| units::parse_duration(text).ok());
+        nanos
             .map(Self)
-            .map_err(|_| node.must_be("a duration such as 1m30s"))
+            .ok_or_else(|| node.must_be("a duration with a unit, such as 30s or 1m30s"))
     }
     fn lay_over(&mut self, over: Self) {
         self.0.lay_over(over.0);
@@ -504,6 +508,8 @@ pub struct EnvFile {
     pub path: String,
     /// It is no mistake that it is missing.
     pub is_optional: bool,
+    /// `format: raw`: the values are meant literally.
+    pub(super) is_raw: bool,
     pub(super) place: Place,
 }
 
@@ -522,8 +528,7 @@ impl Part for EnvFiles {
                 match entry.key.as_str() {
                     "path" => entry.node.text()?.clone_into(&mut file.path),
                     "required" => file.is_optional = !entry.node.boolean()?,
-                    // They are read so whatever is said.
-                    "format" if entry.node.value == Value::text("raw") => {}
+                    "format" if entry.node.value == Value::text("raw") => file.is_raw = true,
                     _ => super::part::unknown(entry, &["path", "required"], &["format"], dropped)?,
                 }
             }

@@ -225,7 +225,7 @@ fn privileges(options: &[SecurityOption]) -> Result<Privileges, Problem> {
             ("no-new-privileges", value) => {
                 made.no_new_privileges = value.parse().map_err(|_| {
                     wrong(format!(
-                        "no-new-privileges is true or false, and not {value:?}"
+                        "no-new-privileges must be true or false, not {value:?}"
                     ))
                 })?;
             }

@@ -97,7 +97,7 @@ fn in_memory(service: &Service) -> Result<Vec<model::Mount>, Problem> {
             .ok()
             .filter(|size| *size >= 0)
             .ok_or_else(|| {
-                wrong(format!("must be a size such as 64M, and is {text:?}")).within("shm_size")
+                wrong(format!("must be a size such as 64M, not {text:?}")).within("shm_size")
             })?,
     };
     let is_shared = |mount: &Mount| mount.target.trim_end_matches('/') == SHARED;

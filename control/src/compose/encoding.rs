@@ -1,0 +1,109 @@
+//! Decodes stack files and env files, and finds characters that mislead.
+
+use super::problem::{Place, Problem};
+
+/// Stands for bytes that were not text. YAML forbids this character, so no valid
+/// file contains it.
+pub(super) const UNDECODABLE: char = '\u{ffff}';
+pub(super) const SAVE_AS_UTF8: &str = "is not UTF-8: save the file as UTF-8";
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
+///
+/// Invalid bytes become U+FFFF, and are refused later where they matter: Compose
+/// accepts them in the comments of an env file.
+pub fn decode(bytes: &[u8]) -> String {
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| -> String {
+        let (units, odd) = rest.as_chunks();
+        let chars = char::decode_utf16(units.iter().copied().map(unit));
+        let chars = chars.map(|c| c.unwrap_or(UNDECODABLE));
+        chars.chain(odd.iter().map(|_| UNDECODABLE)).collect()
+    };
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => {
+            let mut text = String::with_capacity(bytes.len());
+            for chunk in bytes.utf8_chunks() {
+                text += chunk.valid();
+                text.extend(chunk.invalid().first().map(|_| UNDECODABLE));
+            }
+            text
+        }
+    }
+}
+
+/// Returns the line and column of a byte offset.
+pub(super) fn place_of(text: &str, offset: usize) -> Place {
+    let before = &text[..offset];
+    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+    Place {
+        line: before.matches('\n').count() + 1,
+        column: before[line_start..].chars().count() + 1,
+    }
+}
+
+/// Refuses a file with undecodable bytes, or with the NULs of UTF-16 or UTF-32.
+pub(super) fn check(text: &str) -> Result<(), Problem> {
+    match text.find([UNDECODABLE, '\0']) {
+        Some(at) => Err(Problem::new(
+            place_of(text, at),
+            format!("this {SAVE_AS_UTF8}"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Finds a character that looks like a space where YAML needs a real one: in an
+/// indentation, or after a key's colon. Web pages and word processors insert them.
+pub(super) fn false_space(text: &str) -> Option<Problem> {
+    let is_false = |c: char| (c.is_whitespace() && !c.is_ascii()) || c == '\u{200b}';
+    text.lines().enumerate().find_map(|(number, line)| {
+        let content = line.trim_start_matches([' ', '-']);
+        let is_key = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+        let after_key = content.trim_start_matches(is_key).strip_prefix(':');
+        let mut rests = [content].into_iter().chain(after_key);
+        let rest = rests.find(|rest| rest.starts_with(is_false))?;
+        let place = Place {
+            line: number + 1,
+            column: line[..line.len() - rest.len()].chars().count() + 1,
+        };
+        let what = format!(
+            "a no-break space or the like (U+{:04X}) stands where YAML needs a space: \
+             replace it with an ordinary space",
+            u32::from(rest.chars().next()?)
+        );
+        Some(Problem::new(place, what))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn utf16_is_decoded_in_both_byte_orders() {
+        let units = || "\u{feff}a: é😀".encode_utf16();
+        let little: Vec<u8> = units().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = units().flat_map(u16::to_be_bytes).collect();
+        assert_eq!([decode(&little), decode(&big)], ["a: é😀"; 2]);
+    }
+
+    #[test]
+    fn invalid_bytes_are_refused_with_their_place() {
+        let problem = check(&decode(b"a: 1\nb: K\xfcche")).unwrap_err();
+        let shown = problem.of_file("s.yml").to_string();
+        assert_eq!(
+            shown,
+            "s.yml:2:5: this is not UTF-8: save the file as UTF-8"
+        );
+    }
+
+    #[test]
+    fn a_no_break_space_counts_only_where_yaml_needs_a_space() {
+        let column = |text: &str| false_space(text).map(|problem| problem.place.column);
+        assert_eq!(column("a:\n  \u{a0}b: 1"), Some(3));
+        assert_eq!(column("a:\u{a0}1"), Some(3));
+        assert_eq!(column("-\u{202f}1"), Some(2));
+        assert_eq!(column("a: 10\u{a0}kg # x:\u{a0}"), None);
+    }
+}

@@ -1,0 +1,254 @@
+//! Turns YAML text into the events of its first document.
+//!
+//! Docker and Compose parse with a port of libyaml, which is lenient about
+//! indentation, so libyaml's grammar comes first. A file that it refuses is still
+//! accepted if it is valid YAML 1.2, because released versions of skep read those.
+
+use super::problem::{Place, Problem};
+use libyaml_safer as libyaml;
+use saphyr_parser as strict;
+
+/// Deepest nesting of lists and mappings. The Compose format itself needs 9.
+pub(super) const DEPTH_MAX: usize = 64;
+/// The prefix that the tag handle `!!` stands for.
+pub(super) const CORE_TAG: &str = "tag:yaml.org,2002:";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Alias(String),
+    Scalar {
+        text: String,
+        is_plain: bool,
+    },
+    ListStart,
+    MappingStart,
+    /// The end of the innermost list or mapping.
+    End,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Event {
+    pub(super) kind: Kind,
+    pub(super) place: Place,
+    pub(super) anchor: Option<String>,
+    /// The resolved tag, such as `!reset` or `tag:yaml.org,2002:str`.
+    pub(super) tag: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Document {
+    pub(super) events: Vec<Event>,
+    /// Where content follows the first document, if any does.
+    pub(super) more: Option<Place>,
+    depth: usize,
+}
+
+impl Document {
+    fn is_complete(&self) -> bool {
+        self.depth == 0 && !self.events.is_empty()
+    }
+
+    /// Adds the next event of the stream. Returns whether to go on parsing.
+    fn push(&mut self, event: Event) -> Result<bool, Problem> {
+        if self.is_complete() {
+            let is_empty =
+                matches!(&event.kind, Kind::Scalar { text, .. } if ["", "~"].contains(&&**text));
+            self.more = (!is_empty).then_some(event.place);
+            return Ok(is_empty);
+        }
+        match event.kind {
+            Kind::ListStart | Kind::MappingStart if self.depth == DEPTH_MAX => {
+                let what = format!("more than {DEPTH_MAX} lists and mappings inside each other");
+                return Err(Problem::new(event.place, what));
+            }
+            Kind::ListStart | Kind::MappingStart => self.depth += 1,
+            Kind::End => self.depth = self.depth.saturating_sub(1),
+            Kind::Alias(_) | Kind::Scalar { .. } => {}
+        }
+        self.events.push(event);
+        Ok(true)
+    }
+
+    /// Handles a syntax error. Docker does not look beyond the first document.
+    fn fail(mut self, problem: Problem) -> Result<Self, Problem> {
+        if !self.is_complete() {
+            return Err(problem);
+        }
+        self.more = Some(problem.place);
+        Ok(self)
+    }
+}
+
+pub(super) fn parse(text: &str) -> Result<Document, Problem> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    if may_have_tag_before_comma(text) {
+        return parse_strict(text);
+    }
+    parse_lenient(text).or_else(|problem| parse_strict(text).map_err(|_| problem))
+}
+
+/// libyaml-safer 0.3 panics on a tag that a comma ends, as in `[!!str, a]`.
+fn may_have_tag_before_comma(text: &str) -> bool {
+    let can_precede_token = |c: char| !c.is_ascii_alphanumeric();
+    text.split([' ', '\t', '\n', '\r']).any(|word| {
+        let before_comma = word.rsplit_once(',').map_or("", |(before, _)| before);
+        let mut marks = before_comma.match_indices('!');
+        marks.any(|(at, _)| word[..at].chars().next_back().is_none_or(can_precede_token))
+    })
+}
+
+fn parse_lenient(text: &str) -> Result<Document, Problem> {
+    use libyaml::{EventData as Data, ScalarStyle as Style};
+    // libyaml-safer 0.3 panics when the input ends inside a block scalar's line.
+    let last_line = text.rsplit(['\n', '\r']).next().unwrap_or_default();
+    let terminated = format!("{text}{}", if last_line.is_empty() { "" } else { "\n" });
+    let at = |mark: libyaml::Mark| Place {
+        line: mark.line as usize + 1,
+        column: mark.column as usize + 1,
+    };
+    let mut parser = libyaml::Parser::new();
+    parser.set_input(terminated.as_bytes());
+    let mut document = Document::default();
+    loop {
+        let event = match parser.parse() {
+            Ok(event) => event,
+            Err(error) => {
+                // For an unclosed quote or bracket, its start is the useful place.
+                let ends = |mark: &libyaml::Mark| mark.index as usize >= text.len();
+                let mark = error.problem_mark().filter(|mark| !ends(mark));
+                let place = mark.or(error.context_mark()).map(at).unwrap_or_default();
+                let context = error.context().map(|context| format!("{context}, "));
+                let what = format!("yaml: {}{}", context.unwrap_or_default(), error.problem());
+                return document.fail(Problem::new(place, what));
+            }
+        };
+        let (kind, anchor, tag) = match event.data {
+            Data::StreamEnd => return Ok(document),
+            Data::StreamStart { .. } | Data::DocumentStart { .. } | Data::DocumentEnd { .. } => {
+                continue;
+            }
+            Data::Alias { anchor } => (Kind::Alias(anchor), None, None),
+            Data::Scalar {
+                anchor,
+                tag,
+                mut value,
+                style,
+                ..
+            } => {
+                let has_added_break = matches!(style, Style::Literal | Style::Folded)
+                    && event.end_mark.index as usize > text.len()
+                    && !last_line.trim().is_empty();
+                if has_added_break && value.ends_with('\n') {
+                    value.pop();
+                }
+                let (text, is_plain) = (value, style == Style::Plain);
+                (Kind::Scalar { text, is_plain }, anchor, tag)
+            }
+            Data::SequenceStart { anchor, tag, .. } => (Kind::ListStart, anchor, tag),
+            Data::MappingStart { anchor, tag, .. } => (Kind::MappingStart, anchor, tag),
+            Data::SequenceEnd | Data::MappingEnd => (Kind::End, None, None),
+        };
+        let place = at(event.start_mark);
+        if !document.push(Event {
+            kind,
+            place,
+            anchor,
+            tag,
+        })? {
+            return Ok(document);
+        }
+    }
+}
+
+fn parse_strict(text: &str) -> Result<Document, Problem> {
+    use strict::Event as Data;
+    let at = |marker: &strict::Marker| Place {
+        line: marker.line(),
+        column: marker.col() + 1,
+    };
+    let mut document = Document::default();
+    for event in strict::Parser::new_from_str(text) {
+        let (data, span) = match event {
+            Ok(event) => event,
+            Err(error) => {
+                let what = format!("yaml: {}", error.info());
+                return document.fail(Problem::new(at(error.marker()), what));
+            }
+        };
+        // This parser numbers anchors from 1.
+        let (kind, anchor, tag) = match data {
+            Data::Alias(anchor) => (Kind::Alias(anchor.to_string()), 0, None),
+            Data::Scalar(text, style, anchor, tag) => {
+                let (text, is_plain) = (text.into_owned(), style == strict::ScalarStyle::Plain);
+                (Kind::Scalar { text, is_plain }, anchor, tag)
+            }
+            Data::SequenceStart(anchor, tag) => (Kind::ListStart, anchor, tag),
+            Data::MappingStart(anchor, tag) => (Kind::MappingStart, anchor, tag),
+            Data::SequenceEnd | Data::MappingEnd => (Kind::End, 0, None),
+            _ => continue,
+        };
+        if !document.push(Event {
+            kind,
+            place: at(&span.start),
+            anchor: (anchor != 0).then(|| anchor.to_string()),
+            tag: tag.map(|tag| format!("{}{}", tag.handle, tag.suffix)),
+        })? {
+            break;
+        }
+    }
+    Ok(document)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random::Random;
+
+    fn scalars(text: &str) -> Vec<String> {
+        let events = parse(text).expect(text).events.into_iter();
+        let texts = events.filter_map(|event| match event.kind {
+            Kind::Scalar { text, .. } => Some(text),
+            _ => None,
+        });
+        texts.collect()
+    }
+
+    #[test]
+    fn both_libyaml_and_yaml_1_2_are_accepted() {
+        assert_eq!(scalars("a:\n  b: [\n  \"c\"\n  ]"), ["a", "b", "c"]);
+        assert_eq!(scalars("a:\n  b: \"\n  c\n  \""), ["a", "b", " c "]);
+        assert_eq!(scalars("a: &x.y b\nc: *x.y"), ["a", "b", "c"]);
+        assert_eq!(scalars("[!!str, a]"), ["", "a"]);
+    }
+
+    #[test]
+    fn a_block_scalar_may_end_the_file_without_a_line_break() {
+        assert_eq!(scalars("a: |\n  b"), ["a", "b"]);
+        assert_eq!(scalars("a: |\n  b\n"), ["a", "b\n"]);
+        assert_eq!(scalars("a: |\n  b\n# c"), ["a", "b\n"]);
+    }
+
+    #[test]
+    fn content_after_the_first_document_is_noticed() {
+        let more = |text: &str| parse(text).unwrap().more.map(|place| place.line);
+        assert_eq!(more("a: 1\n---\n# nothing\n---\n"), None);
+        assert_eq!(more("a: 1\n---\n---\nb: 2"), Some(4));
+        assert!(more("a: 1\n---\n\"b").is_some());
+    }
+
+    #[test]
+    fn no_sequence_of_tokens_panics() {
+        let tokens = "a|b: |: |- |\n|\n  | |\t|[|]|{|}|,|\"|'|\\|\\x|>|>-|>2|#|&a |*a|!|!!|!<|%|\
+            %TAG ! a|%C3|---|...|? |é|\u{85}|\u{2028}|\u{feff}|\r|:|\0";
+        let tokens: Vec<&str> = tokens.split('|').chain(["|"]).collect();
+        let mut random = Random::new([7; 32]);
+        let mut accepted = 0;
+        for _ in 0..100_000 {
+            let length = random.below(10);
+            let token = |_| tokens[random.below(tokens.len())];
+            let text: String = (0..=length).map(token).collect();
+            accepted += usize::from(parse(&text).is_ok());
+        }
+        assert!(accepted > 10_000, "{accepted}");
+    }
+}
