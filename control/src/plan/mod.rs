@@ -13,6 +13,7 @@
 mod addresses;
 mod autopilot;
 mod depend;
+mod difference;
 mod failover;
 mod jobs;
 mod load;

@@ -5,9 +5,9 @@
 //! the current revision since it began, since when they run, which failed. So
 //! a new leader continues where the old one stopped.
 
+use super::difference::{Difference, difference};
 use super::services::{Slot, SlotKey, Slots};
 use super::*;
-use crate::constraint::Constraint;
 
 /// How long a new task is watched unless the service says: Docker's 5 s.
 const MONITOR_NANOS: i64 = 5 * SECOND;
@@ -123,6 +123,7 @@ impl Rules {
         });
         let restarts = service.spec.task_template.restart_policy.as_ref();
         let condition = restarts.and_then(|policy| policy.condition);
+        let mut networks = service.spec.task_template.networks.iter();
         Self {
             parallelism: config.parallelism,
             delay_nanos: config.delay,
@@ -136,10 +137,11 @@ impl Rules {
                 "rollback" => Action::Rollback,
                 _ => Action::Pause,
             },
-            // Never two of what must not run twice, or has one volume.
+            // Never two of what must not run twice, or has one volume or address.
             is_start_first: config.order == "start-first"
                 && !is_fenced(&service.spec.labels)
-                && !is_sticky(&service.spec.labels),
+                && !is_sticky(&service.spec.labels)
+                && !networks.any(|of| of.driver_opts.contains_key(ADDRESS_OPTION)),
             // Not `on-failure`: most servers have that, and one that has ended
             // well would not even be started again.
             runs_once: condition == Some(RestartCondition::None),
@@ -324,43 +326,6 @@ fn dirty_slots(draft: &Draft<'_>, service: &Service, slots: &Slots<'_>) -> Vec<S
     let mut dirty: Vec<(bool, bool, SlotKey)> = dirty.collect();
     dirty.sort();
     dirty.into_iter().map(|(.., key)| key).collect()
-}
-
-enum Difference {
-    None,
-    /// Tasks may stay where the new constraints are met.
-    Placement(Vec<Constraint>),
-    All,
-}
-
-fn difference(state: &State, service: &Service, revision: u64) -> Difference {
-    let (Some(old), Some(new)) = (
-        state.revision(&service.id, revision),
-        state.revision(&service.id, service.revision),
-    ) else {
-        return Difference::All;
-    };
-    let mut old = (**old).clone();
-    old.number = new.number;
-    let hardware = |of: &Revision| {
-        let labels = [DEVICES_LABEL, PRIVILEGED_LABEL, PID_LABEL, IPC_LABEL];
-        labels.map(|label| of.service_labels.get(label).cloned())
-    };
-    let is_fenced = |of: &Revision| is_fenced(&of.service_labels);
-    if hardware(&old) != hardware(new) || is_fenced(&old) != is_fenced(new) {
-        return Difference::All;
-    }
-    // Other labels of a service are not its tasks'.
-    old.service_labels.clone_from(&new.service_labels);
-    if old == **new {
-        return Difference::None;
-    }
-    old.task.placement.clone_from(&new.task.placement);
-    if old == **new {
-        Difference::Placement(Constraint::of(new.task.placement.as_ref()))
-    } else {
-        Difference::All
-    }
 }
 
 /// The older task of a slot that runs just as the service wants it again, after

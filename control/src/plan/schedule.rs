@@ -2,7 +2,7 @@
 
 use super::load::Loads;
 use super::rank::Ranking;
-use super::require::{Misses, explain};
+use super::require::{Miss, Misses, explain};
 use super::sticky;
 use super::*;
 
@@ -78,6 +78,7 @@ fn place_on(draft: &mut Draft<'_>, loads: &mut Loads<'_>, first: &Assignment, gr
             Some(miss) => *misses.entry(miss).or_default() += 1,
         }
     }
+    let mut unplaced = Vec::new();
     for waiting in group {
         let found = loop {
             let Some(index) = ranking.take() else {
@@ -88,15 +89,89 @@ fn place_on(draft: &mut Draft<'_>, loads: &mut Loads<'_>, first: &Assignment, gr
                 Some(miss) => *misses.entry(miss).or_default() += 1,
             }
         };
-        let place = found.ok_or_else(|| explain(&misses, &requirement));
-        let is_given = give(draft, loads, first, waiting, place);
-        if let Some(index) = found {
-            if is_given {
-                ranking.placed(index);
-            }
-            ranking.offer(index, &loads.nodes[index]);
+        let Some(index) = found else {
+            unplaced.push(waiting);
+            continue;
+        };
+        if give(draft, loads, first, waiting, Ok(index)) {
+            ranking.placed(index);
+        }
+        ranking.offer(index, &loads.nodes[index]);
+    }
+    if stop_predecessors(draft, loads, first, &unplaced) {
+        return place_on(draft, loads, first, unplaced);
+    }
+    let why = explain(&misses, &requirement);
+    for waiting in unplaced {
+        give(draft, loads, first, waiting, Err(why.clone()));
+    }
+}
+
+/// Falls back from start-first to stop-first for tasks that fit nowhere but in the
+/// place of their own predecessor, which holds a host port, a reservation or the
+/// node's last replica. Returns whether it stopped any.
+fn stop_predecessors(
+    draft: &mut Draft<'_>,
+    loads: &mut Loads<'_>,
+    first: &Assignment,
+    unplaced: &[Waiting],
+) -> bool {
+    let world = draft.world;
+    let assignments = unplaced.iter().filter_map(|waiting| match waiting {
+        Waiting::Known(id) => world.state.assignment(id),
+        Waiting::New(index) => draft.new.get(*index),
+    });
+    let blocked: BTreeSet<u64> = assignments
+        .filter(|of| of.by_update)
+        .map(|of| of.slot)
+        .collect();
+    if blocked.is_empty() {
+        return false;
+    }
+    let mut placed: BTreeMap<u64, &Assignment> = BTreeMap::new();
+    let all = world.state.assignments_of(&first.service);
+    for task in all.filter(|of| of.node.is_some() && world.is_alive(of) && !world.is_lost(of)) {
+        // A task that stops, or overlaps with its successor, is about to make room.
+        let stops = !task.is_live() || draft.ended.contains(&task.id);
+        if stops || placed.insert(task.slot, task).is_some() {
+            return false;
         }
     }
+    let is_successor = |new: &Assignment| {
+        new.service == first.service && new.node.is_some() && placed.contains_key(&new.slot)
+    };
+    let binds = |change: &Change| match change {
+        Change::Bind { assignment, .. } => {
+            let bound = world.state.assignment(assignment);
+            bound.is_some_and(|of| of.service == first.service && placed.contains_key(&of.slot))
+        }
+        _ => false,
+    };
+    if draft.new.iter().any(is_successor) || draft.plan.changes.iter().any(binds) {
+        return false;
+    }
+    let service = loads.service(&first.service);
+    let requirement = loads.requirement(service, first);
+    let mut has_stopped = false;
+    for old in blocked.iter().filter_map(|slot| placed.get(slot).copied()) {
+        let Some(node) = old.node.as_ref().filter(|_| old.revision != first.revision) else {
+            continue;
+        };
+        let fits = match loads.place_instead(node, service, &requirement, &[old]) {
+            Ok(_) => true,
+            // The count still includes the predecessor.
+            Err(Miss::ReplicasMax) => loads
+                .place(node)
+                .is_some_and(|at| loads.nodes[at].of_service(service) <= requirement.replicas_max),
+            Err(_) => false,
+        };
+        if fits {
+            draft.end(old, TaskState::Shutdown);
+            loads.end(old);
+            has_stopped = true;
+        }
+    }
+    has_stopped
 }
 
 /// Gives an assignment its node, and addresses for its networks; `place`: or

@@ -131,7 +131,9 @@ pub(super) fn unheeded(labels: &Labels) -> impl Iterator<Item = String> {
             && !HEEDED.contains(&label.as_str())
             && !FAMILIES.iter().any(|family| label.starts_with(family))
     });
-    unheeded.map(|label| format!("label {label} does nothing: skep knows none of that name"))
+    unheeded.map(|label| {
+        format!("label {label} has no effect: `skep service create --help` lists the known labels")
+    })
 }
 
 /// Labels that mean something here.
@@ -142,12 +144,12 @@ fn keys(labels: &Labels) -> Result<(), Refusal> {
         let limit = labels.get(label).map(|text| units::parse_duration(text));
         let nanos = limit.transpose().map_err(|why| wrong(label, &why))?;
         if nanos.is_some_and(|nanos| nanos <= 0) {
-            return Err(wrong(label, "is to be more than 0s"));
+            return Err(wrong(label, "must be more than 0s"));
         }
     }
     for label in [PID_LABEL, IPC_LABEL] {
         if labels.get(label).is_some_and(|is| is != "host") {
-            return Err(wrong(label, "is host, or left out"));
+            return Err(wrong(label, "must be host, or be left out"));
         }
     }
     for label in [PRIVILEGED_LABEL, STICKY_LABEL] {
@@ -155,7 +157,7 @@ fn keys(labels: &Labels) -> Result<(), Refusal> {
             .get(label)
             .is_some_and(|is| !["true", "false"].contains(&is.as_str()))
         {
-            return Err(wrong(label, "is true or false"));
+            return Err(wrong(label, "must be true or false"));
         }
     }
     Ok(())
@@ -415,7 +417,7 @@ mod tests {
         let warned: Vec<String> = unheeded(&labels).collect();
         assert_eq!(
             warned,
-            ["label skep.stiky does nothing: skep knows none of that name"]
+            ["label skep.stiky has no effect: `skep service create --help` lists the known labels"]
         );
     }
 
@@ -435,22 +437,22 @@ mod tests {
             (
                 PRIVILEGED_LABEL,
                 "yes",
-                "label skep.privileged: is true or false",
+                "label skep.privileged: must be true or false",
             ),
             (
                 PID_LABEL,
                 "container:a",
-                "label skep.pid: is host, or left out",
+                "label skep.pid: must be host, or be left out",
             ),
             (
                 START_TIMEOUT_LABEL,
                 "0s",
-                "label skep.start-timeout: is to be more than 0s",
+                "label skep.start-timeout: must be more than 0s",
             ),
             (
                 RESCHEDULE_LABEL,
                 "-1s",
-                "label skep.reschedule-after: is to be more than 0s",
+                "label skep.reschedule-after: must be more than 0s",
             ),
         ] {
             let insert = |s: &mut ServiceSpec| drop(s.labels.insert(label.into(), value.into()));

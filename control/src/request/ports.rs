@@ -119,3 +119,38 @@ impl<'a> FreePorts<'a> {
             && self.own.insert((number, protocol.to_owned()))
     }
 }
+
+/// Warns of published ports that will not answer because of the service's networks.
+pub(super) fn unreachable(state: &State, service: &Service) -> Option<String> {
+    let networks = &service.spec.task_template.networks;
+    let is_on = |name: &str| networks.iter().any(|of| of.target == name);
+    let has_no_gateway = |of: &NetworkAttachmentConfig| {
+        let network = state.find_network(&of.target);
+        network.is_ok_and(|of| of.spec.internal || of.spec.driver == "macvlan")
+    };
+    let is_cut_off = !networks.is_empty()
+        && networks.iter().all(has_no_gateway)
+        && !service.ports.iter().any(PortConfig::is_ingress);
+    let (why, is_dead): (&str, fn(&PortConfig) -> bool) = if is_on("host") {
+        (
+            "on the network host, a task answers only at its own port on its own node",
+            |port| port.is_ingress() || port.published_port != port.target_port,
+        )
+    } else if is_on("none") {
+        ("the network none has no connections", |_| true)
+    } else if is_cut_off {
+        (
+            "mode=host needs a network that is neither internal nor macvlan",
+            |_| true,
+        )
+    } else {
+        return None;
+    };
+    let port = service.ports.iter().find(|port| is_dead(port))?;
+    Some(format!(
+        "port {}/{} of service {} is not published: {why}",
+        port.published_port,
+        port.protocol(),
+        service.spec.name
+    ))
+}

@@ -44,6 +44,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 
 fn revised(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
     warnings.extend(check::unheeded(&service.spec.labels));
+    warnings.extend(ports::unreachable(state, &service));
     let id = service.id.clone();
     // What none is left of, the plan waits for.
     if let Ok(addresses) = Allocator::new(state).virtual_ips(&service) {
@@ -97,6 +98,7 @@ pub(super) fn update(
     run_again(&mut service, current, context.wall);
     let (ports, mut warnings) = publish(context, &service.id, &service.spec, &current.ports)?;
     service.ports = ports;
+    warnings.extend(changed_volumes(&current.spec, &service.spec));
     let outdated = file::outdated(context.state, &service);
     if keeps_scale {
         let (name, replicas) = (&service.spec.name, service.spec.mode.replicas());
@@ -107,6 +109,32 @@ pub(super) fn update(
     let mut accepted = revised(context.state, service, warnings);
     accepted.changes.extend(outdated);
     Ok(accepted)
+}
+
+/// Warns of volumes whose driver options change, because a node cannot always follow.
+fn changed_volumes(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+    let options = |spec: &ServiceSpec| -> BTreeMap<String, Labels> {
+        let mounts = spec.task_template.container_spec.mounts.iter();
+        let named = mounts.filter(|of| of.kind == "volume" && !of.source.is_empty());
+        let pairs = named.map(|mount| {
+            let driver = mount.volume_options.clone().and_then(|of| of.driver_config);
+            (mount.source.clone(), driver.unwrap_or_default().options)
+        });
+        pairs.collect()
+    };
+    let before = options(before);
+    let changed = options(after).into_iter().filter_map(|(name, new)| {
+        let old = before.get(&name).filter(|old| **old != new)?;
+        let outcome = match (old.is_empty(), new.is_empty()) {
+            (true, _) => "a node on which it already holds files keeps using those",
+            (_, true) => "a node that has it keeps the old options",
+            _ => return None,
+        };
+        Some(format!(
+            "the driver options of volume {name} changed, but {outcome}: remove the volume there, or give it another name"
+        ))
+    });
+    changed.collect()
 }
 
 /// An update has a job run once more; one with a timetable only when it is
@@ -332,7 +360,9 @@ fn check_processes(
             _ => ", and so on every other node that is up",
         };
         return Err(Refusal::invalid(format!(
-            "{name} is already in use on node {hostname}{whose}{others}"
+            "{name} is already in use on node {hostname}{whose}{others}: choose another port, \
+             or publish at one interface or address with the label {PUBLISH_LABEL}{}=eth0",
+            by.port
         )));
     }
     let named = taken.iter().take(NAMED_MAX).map(|(hostname, by)| {

@@ -222,7 +222,10 @@ fn a_port_of_a_process_is_refused_unless_the_service_has_it() {
     for (number, by) in [(22, " by sshd"), (2049, "")] {
         let outcome = node.try_create("late", |spec| spec.endpoint_spec = publish(number, ""));
         let wanted = format!("port {number}/tcp is already in use on node pi{by}");
-        assert_eq!(refused(outcome), (400, wanted));
+        let way_out = format!(
+            ": choose another port, or publish at one interface or address with the label skep.publish.{number}=eth0"
+        );
+        assert_eq!(refused(outcome), (400, wanted + &way_out));
     }
     let outcome = node.update("early", |spec| spec.endpoint_spec = publish(22, "ingress"));
     assert_eq!(refused(outcome).0, 400);
@@ -282,8 +285,7 @@ fn a_port_of_some_nodes_processes_is_published_on_the_others() {
     assert_eq!(warnings(publish(&mut net, 80)), wanted);
     net.cut(6);
     net.run(20_000);
-    let wanted =
-        "port 443/tcp is already in use on node pi by nginx, and so on every other node that is up";
+    let wanted = "port 443/tcp is already in use on node pi by nginx, and so on every other node that is up: choose another port, or publish at one interface or address with the label skep.publish.443=eth0";
     assert_eq!(refused(publish(&mut net, 443)), (400, wanted.into()));
 
     let open = (30_000..=32_767).map(|port| Listener {

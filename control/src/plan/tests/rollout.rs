@@ -322,3 +322,119 @@ fn a_rollback_publishes_a_port_again_that_the_update_gave_back() {
     stage.settle();
     assert_eq!(stage.service("web").ports[0].published_port, 30_000);
 }
+
+/// Runs an update to its end, and returns the fewest tasks that ran at any step.
+fn roll_out(stage: &mut Stage, name: &str) -> usize {
+    stage.update(name, |spec| {
+        spec.task_template.container_spec.image = "two".into();
+    });
+    let mut fewest = usize::MAX;
+    for _ in 0..100 {
+        let (changes, wake_at) = stage.plan();
+        stage.obey();
+        fewest = fewest.min(stage.running(name));
+        if stage.update_state(name) == Some(UpdateState::Completed) {
+            return fewest;
+        }
+        stage.now = wake_at.filter(|_| changes == 0).unwrap_or(stage.now);
+    }
+    panic!("the update is stuck: {:?}", stage.unplaced());
+}
+
+#[test]
+fn start_first_stops_a_task_that_blocks_its_own_successor() {
+    let blockers: [fn(&mut Stage); 3] = [
+        |stage| stage.publish("web", vec![host_port(8010)]),
+        |stage| {
+            let memory = stage
+                .state
+                .nodes()
+                .next()
+                .unwrap()
+                .description
+                .resources
+                .memory_bytes;
+            stage.update("web", |spec| {
+                spec.task_template.resources = reserve(|of| of.memory_bytes = memory / 3 * 2);
+            });
+        },
+        |stage| {
+            stage.update("web", |spec| {
+                spec.task_template.placement = place(|of| of.max_replicas = 1);
+            });
+        },
+    ];
+    for block in blockers {
+        // With a spare node, nothing needs to stop first.
+        for (nodes, fewest) in [(2, 1), (3, 2)] {
+            let mut stage = Stage::new(nodes);
+            stage.create("web", 0, |spec| {
+                spec.update_config = config(|of| of.order = "start-first".into());
+            });
+            block(&mut stage);
+            stage.update("web", |spec| spec.mode = replicas(2));
+            stage.settle();
+            assert!(roll_out(&mut stage, "web") >= fewest, "{nodes} nodes");
+            assert_eq!(stage.images("web"), BTreeMap::from([("two".into(), 2)]));
+        }
+    }
+}
+
+#[test]
+fn start_first_keeps_the_old_task_if_the_new_one_would_not_fit_anyway() {
+    let mut stage = Stage::new(1);
+    stage.create("web", 1, |spec| {
+        spec.update_config = config(|of| of.order = "start-first".into());
+    });
+    stage.settle();
+    stage.update("web", |spec| {
+        spec.task_template.resources = reserve(|of| of.memory_bytes = i64::MAX);
+    });
+    stage.settle();
+    assert_eq!(stage.running("web"), 1);
+}
+
+#[test]
+fn reordering_a_list_replaces_tasks_only_where_order_matters() {
+    fn texts(all: &[&str]) -> Vec<String> {
+        all.iter().map(|text| (*text).to_owned()).collect()
+    }
+    let mount = |target: &str| Mount {
+        target: target.into(),
+        ..Mount::default()
+    };
+    let unordered = ContainerSpec {
+        mounts: vec![mount("/z"), mount("/a")],
+        env: texts(&["Z=1", "A=2"]),
+        groups: texts(&["video", "audio"]),
+        hosts: texts(&["10.0.0.2 b", "10.0.0.1 a"]),
+        capability_add: texts(&["CAP_SYS_TIME", "CAP_NET_ADMIN"]),
+        ..ContainerSpec::default()
+    };
+    let same_variable = ContainerSpec {
+        env: texts(&["A=1", "A=2"]),
+        ..ContainerSpec::default()
+    };
+    let same_host = ContainerSpec {
+        hosts: texts(&["10.0.0.2 a", "10.0.0.1 a"]),
+        ..ContainerSpec::default()
+    };
+    for (container, replaces) in [(unordered, false), (same_variable, true), (same_host, true)] {
+        let mut stage = Stage::new(1);
+        stage.create("web", 1, |spec| {
+            spec.task_template.container_spec = container
+        });
+        stage.settle();
+        let before = stage.live("web")[0].id.clone();
+        stage.update("web", |spec| {
+            let container = &mut spec.task_template.container_spec;
+            container.mounts.reverse();
+            container.env.reverse();
+            container.groups.reverse();
+            container.hosts.reverse();
+            container.capability_add.reverse();
+        });
+        stage.settle();
+        assert_eq!(stage.live("web")[0].id != before, replaces);
+    }
+}
