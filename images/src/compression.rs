@@ -1,8 +1,13 @@
-//! Plain, gzip and zstd streams, told apart by their first bytes, decoded with
-//! constant memory and refused when they grow out of all proportion.
+//! Detects a stream's compression by its first bytes, and decodes it with bounded
+//! memory and a bounded expansion ratio.
+//!
+//! Layers are plain, gzip or zstd, the formats that have OCI media types. Archives
+//! may also be xz or bzip2.
 
 use crate::limits::{COPY_BYTES, Limits};
+use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
+use lzma_rust2::XzReader;
 use ruzstd::decoding::{
     BlockDecodingStrategy, FrameDecoder,
     errors::{FrameDecoderError, ReadFrameHeaderError},
@@ -16,16 +21,92 @@ use std::{
 /// Window of a zstd frame, in bytes: all of it is kept in memory. Image tools
 /// use 8 MiB; containerd's reader takes no more than this either.
 const ZSTD_WINDOW_BYTES_MAX: u64 = 64 << 20;
+/// Memory of the xz decoder, in KiB: enough for the dictionary of `xz -9`.
+const XZ_MEMORY_KIB_MAX: u32 = 66 << 10;
 /// Bytes needed to know a format.
-const MAGIC_BYTES: usize = 6;
+pub(crate) const MAGIC_BYTES: usize = 10;
 
-/// The bytes of a stream that may be plain, or packed with gzip or zstd, with
+/// The bytes of a stream that may be plain, or gzip, zstd, xz or bzip2, with
 /// the bounds that hold for images' layers.
 ///
 /// # Errors
 /// When the first bytes cannot be read, or are of a format that is not read.
 pub fn plain<R: Read>(from: R) -> io::Result<impl Read> {
-    Decoder::new(from, Limits::default())
+    Decoder::of_archive(from, Limits::default())
+}
+
+/// Compression formats that only an archive as a whole may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outer {
+    Xz,
+    Bzip2,
+}
+
+impl Outer {
+    fn sniff(head: &[u8]) -> Option<Self> {
+        match head {
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
+            // A tar may start with a file named `BZh…`, so check the block's magic too.
+            [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, 0x26, ..] => Some(Self::Bzip2),
+            _ => None,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Xz => "xz",
+            Self::Bzip2 => "bzip2",
+        }
+    }
+}
+
+/// Names the compression that a stream starts with, if any.
+pub(crate) fn name_of(head: &[u8]) -> Option<&'static str> {
+    match Compression::sniff(head) {
+        Ok(Compression::Plain) => None,
+        Ok(Compression::Gzip) => Some("gzip"),
+        Ok(Compression::Zstd) => Some("zstd"),
+        Err(_) => Outer::sniff(head).map(Outer::name),
+    }
+}
+
+/// Refuses the formats that people mistake for a tar archive, by name.
+pub(crate) fn refuse_foreign(head: &[u8]) -> io::Result<()> {
+    let why = match head {
+        [b'P', b'K', 3, 4, ..] => "this is a zip file, not a tar archive: unzip it first",
+        [b'7', b'z', 0xbc, 0xaf, ..] => "this is a 7z file, not a tar archive: extract it first",
+        [b'R', b'a', b'r', b'!', 0x1a, ..] => {
+            "this is a RAR file, not a tar archive: extract it first"
+        }
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0xef, 0xbb, 0xbf, ..] => {
+            "this is UTF-16 or other text, not a tar archive. PowerShell's > and | corrupt \
+             binary data: write the file again with `docker save -o FILE`"
+        }
+        _ => return Ok(()),
+    };
+    Err(invalid(why.to_owned()))
+}
+
+/// Reads the bytes that tell a stream's format.
+pub(crate) fn read_head(from: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::with_capacity(MAGIC_BYTES);
+    from.take(MAGIC_BYTES as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Returns an archive in a form that a layer may have: xz and bzip2 are decoded.
+pub(crate) fn as_layer<'a>(
+    mut from: impl Read + 'a,
+    limits: Limits,
+) -> io::Result<Box<dyn Read + 'a>> {
+    let head = read_head(&mut from)?;
+    refuse_foreign(&head)?;
+    let is_outer = Outer::sniff(&head).is_some();
+    let whole = Cursor::new(head).chain(from);
+    Ok(match is_outer {
+        true => Box::new(Decoder::of_archive(whole, limits)?),
+        false => Box::new(whole),
+    })
 }
 
 /// How a stream is packed.
@@ -37,21 +118,19 @@ pub(crate) enum Compression {
 }
 
 impl Compression {
-    /// By the stream's first bytes. Formats Docker also reads but skep does
-    /// not are named rather than taken for a broken tar.
+    /// Detects the compression of a layer.
     pub(crate) fn sniff(head: &[u8]) -> io::Result<Self> {
-        let refused = |name: &str| {
-            Err(invalid(format!(
-                "compression with {name} is not supported: use gzip, zstd or none"
-            )))
-        };
+        if let Some(outer) = Outer::sniff(head) {
+            let name = outer.name();
+            return Err(invalid(format!(
+                "compression with {name} is not supported for a layer: use gzip, zstd or none"
+            )));
+        }
         match head {
             [0x1f, 0x8b, ..] => Ok(Self::Gzip),
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Ok(Self::Zstd),
             // A skippable frame in front, as zstd:chunked and pzstd write.
             [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Ok(Self::Zstd),
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => refused("xz"),
-            [b'B', b'Z', b'h', ..] => refused("bzip2"),
             _ => Ok(Self::Plain),
         }
     }
@@ -71,26 +150,46 @@ enum Inner<R: Read> {
     Plain(Source<R>),
     Gzip(Box<MultiGzDecoder<Source<R>>>),
     Zstd(Box<ZstdFrames<Source<R>>>),
+    Xz(Box<XzReader<Source<R>>>),
+    Bzip2(Box<MultiBzDecoder<Source<R>>>),
 }
 
 impl<R: Read> Decoder<R> {
-    /// Reads the first bytes of `from` to learn its format.
+    /// Decodes a layer.
     pub(crate) fn new(from: R, limits: Limits) -> io::Result<Self> {
+        Self::open(from, limits, false)
+    }
+
+    /// Decodes an archive that a user brings.
+    pub(crate) fn of_archive(from: R, limits: Limits) -> io::Result<Self> {
+        Self::open(from, limits, true)
+    }
+
+    fn open(from: R, limits: Limits, is_archive: bool) -> io::Result<Self> {
         let read = Rc::new(Cell::new(0));
         let mut from = Counted {
             from,
             count: Rc::clone(&read),
         };
-        let mut head = Vec::with_capacity(MAGIC_BYTES);
-        from.by_ref()
-            .take(MAGIC_BYTES as u64)
-            .read_to_end(&mut head)?;
-        let compression = Compression::sniff(&head)?;
+        let head = read_head(&mut from)?;
+        if is_archive {
+            refuse_foreign(&head)?;
+        }
+        let outer = Outer::sniff(&head).filter(|_| is_archive);
+        let compression = Compression::sniff(&head);
         let source = BufReader::with_capacity(COPY_BYTES, Cursor::new(head).chain(from));
-        let inner = match compression {
-            Compression::Plain => Inner::Plain(source),
-            Compression::Gzip => Inner::Gzip(Box::new(MultiGzDecoder::new(source))),
-            Compression::Zstd => Inner::Zstd(Box::new(ZstdFrames::new(source))),
+        let inner = match outer {
+            Some(Outer::Xz) => Inner::Xz(Box::new(XzReader::new_mem_limit(
+                source,
+                true,
+                XZ_MEMORY_KIB_MAX,
+            ))),
+            Some(Outer::Bzip2) => Inner::Bzip2(Box::new(MultiBzDecoder::new(source))),
+            None => match compression? {
+                Compression::Plain => Inner::Plain(source),
+                Compression::Gzip => Inner::Gzip(Box::new(MultiGzDecoder::new(source))),
+                Compression::Zstd => Inner::Zstd(Box::new(ZstdFrames::new(source))),
+            },
         };
         Ok(Self {
             inner,
@@ -113,6 +212,13 @@ impl<R: Read> Read for Decoder<R> {
             Inner::Plain(source) => return source.read(buf),
             Inner::Gzip(gzip) => gzip.read(buf)?,
             Inner::Zstd(zstd) => zstd.read(buf)?,
+            Inner::Xz(xz) => xz.read(buf).map_err(|e| match e.kind() {
+                io::ErrorKind::OutOfMemory => {
+                    invalid("xz: its dictionary is larger than 64 MiB: compress it with -9 or less")
+                }
+                _ => e,
+            })?,
+            Inner::Bzip2(bzip2) => bzip2.read(buf)?,
         };
         self.written += n as u64;
         let bound = self.read.get().saturating_mul(self.limits.expansion_max);

@@ -5,6 +5,7 @@
 use crate::{
     digest::Digest,
     error::{Error, Result},
+    manifest::Descriptor,
     platform::Platform,
 };
 use serde::{Deserialize, Deserializer, Serialize};
@@ -219,6 +220,24 @@ impl ImageConfig {
             variant: self.variant.clone(),
         }
         .normalised()
+    }
+
+    /// The platform of an image that `link` lists.
+    ///
+    /// It believes the index, because the config of a cross-built image often names the
+    /// builder's platform. The config may add a variant that the index lacks.
+    pub(crate) fn platform_under(&self, link: &Descriptor) -> Platform {
+        let own = self.platform();
+        let is_named = |of: &&Platform| !["", "unknown"].contains(&of.architecture.as_str());
+        let Some(listed) = link.platform.as_ref().filter(is_named) else {
+            return own;
+        };
+        let normalised = listed.clone().normalised();
+        let is_same = normalised.architecture == own.architecture && !self.architecture.is_empty();
+        match is_same && listed.variant.is_empty() {
+            true => own,
+            false => normalised,
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::{
     archive::load::{gather, layer_type, write_document},
     changes::apply_all,
-    compression::{Compression, Decoder},
+    compression::{Compression, Decoder, as_layer},
     config::{ContainerDefaults, HistoryStep, ImageConfig},
     digest::Digest,
     digest::HashingReader,
@@ -31,7 +31,15 @@ pub(crate) fn import(
     // What is cheap to refuse is refused before the tar is read.
     let name = new_name(options)?;
     let config = described(options)?;
-    add(inner, Lease::new(inner), from, config, Vec::new(), name)
+    let mut from = as_layer(from, inner.limits)?;
+    add(
+        inner,
+        Lease::new(inner),
+        &mut from,
+        config,
+        Vec::new(),
+        name,
+    )
 }
 
 pub(crate) fn commit(

@@ -58,7 +58,7 @@ pub(crate) fn from_stream(
     from: &mut dyn Read,
 ) -> Result<Contents> {
     let mut contents = Contents::default();
-    let mut bytes = Decoder::new(from, inner.limits)?;
+    let mut bytes = Decoder::of_archive(from, inner.limits)?;
     let bounds = Bounds {
         entries_max: inner.limits.archive_entries_max,
         bytes_max: inner.limits.archive_bytes_max,

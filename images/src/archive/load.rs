@@ -448,7 +448,7 @@ impl Walk<'_> {
                 diff_ids.len()
             )));
         }
-        let platform = platform_of(link, &config);
+        let platform = config.platform_under(link);
         let mut layers = Vec::new();
         for (layer, diff_id) in manifest.layers.iter().zip(diff_ids) {
             match self.check(layer) {
@@ -539,23 +539,6 @@ impl Walk<'_> {
             ))),
             Some(_) => Ok(()),
         }
-    }
-}
-
-/// The config's word; an index may add the variant an old config lacks.
-fn platform_of(link: &Descriptor, config: &ImageConfig) -> Platform {
-    let own = config.platform();
-    match &link.platform {
-        Some(listed) if config.architecture.is_empty() => listed.clone().normalised(),
-        Some(listed) if config.variant.is_empty() => {
-            let listed = listed.clone().normalised();
-            if listed.architecture == own.architecture {
-                listed
-            } else {
-                own
-            }
-        }
-        _ => own,
     }
 }
 

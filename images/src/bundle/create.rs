@@ -386,7 +386,7 @@ fn offer(source: &dyn Source, number: usize, target: Descriptor) -> Result<Offer
                     .ok_or_else(|| Error::invalid(format!("config {digest} is not there")))?;
                 let config = checked(document(config, "config")?, &digest)?;
                 let parsed = ImageConfig::parse(&config)?;
-                let platform = parsed.platform();
+                let platform = parsed.platform_under(&link);
                 let media_type = match manifest.media_type.as_str() {
                     "" => OCI_MANIFEST,
                     said => said,

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     archive::name_of,
-    compression::plain,
+    compression::{self, plain},
     config::ImageConfig,
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -20,7 +20,7 @@ use crate::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Seek as _},
     path::Path,
     sync::Arc,
 };
@@ -66,7 +66,14 @@ impl Bundle {
         Self::read(file, keys).map_err(within)
     }
 
-    fn read(file: File, keys: &[PublicKey]) -> Result<Self> {
+    fn read(mut file: File, keys: &[PublicKey]) -> Result<Self> {
+        let head = compression::read_head(&mut file)?;
+        compression::refuse_foreign(&head)?;
+        if let Some(name) = compression::name_of(&head) {
+            let message = format!("this bundle was compressed with {name}: decompress it first");
+            return Err(Error::invalid(message));
+        }
+        file.rewind()?;
         let file = Arc::new(file);
         let whole = file.metadata()?.len();
         let mut reading = Reading::new(keys);
@@ -198,7 +205,7 @@ impl Bundle {
                 })?;
                 all.push(Listed {
                     name: name.map(str::to_owned),
-                    platform: ImageConfig::parse(config)?.platform(),
+                    platform: ImageConfig::parse(config)?.platform_under(link),
                     id: manifest.config.digest,
                     layers: manifest.layers.iter().map(|l| (l.digest, l.size)).collect(),
                 });

@@ -2,7 +2,12 @@
 //! that block. hyper reads and writes it, rustls seals it. Every wait has an
 //! end: for the name, the connection, the answer, and each piece of a body.
 
-use super::trust::Trust;
+use super::{
+    dial::dial,
+    proxy::{Proxies, Proxy},
+    trust::{self, Trust},
+    url,
+};
 use crate::{
     error::{Error, Result},
     limits::COPY_BYTES,
@@ -12,38 +17,38 @@ use futures_rustls::TlsConnector;
 use hyper::{
     Method, Request, StatusCode, Uri,
     body::{Body, Bytes, Frame, Incoming, SizeHint},
-    header::{CONTENT_TYPE, HOST, HeaderName, USER_AGENT},
+    header::{
+        CONTENT_LENGTH, CONTENT_TYPE, DATE, HOST, HeaderName, LOCATION, PROXY_AUTHORIZATION,
+        RETRY_AFTER, USER_AGENT,
+    },
     http::{request::Builder, response::Parts},
 };
 use rustls::{ClientConfig, pki_types::ServerName};
 use smol::{
     Timer,
-    channel::bounded,
     future::{FutureExt as _, block_on, poll_fn},
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
 };
 use smol_hyper::rt::FuturesIo;
 use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
     future::Future,
     io::{self, Read},
-    net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
+    net::SocketAddr,
     pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 /// Without a byte for so long a transfer has broken off.
 const SILENCE: Duration = Duration::from_secs(60);
-/// A host that is there has a name and takes a connection by then; what follows
-/// may be slower.
-const REACH: Duration = Duration::from_secs(5);
-/// Port of the name servers that are looked for.
-const DNS_PORT: u16 = 53;
+/// Longest response head of a proxy, in bytes.
+const PROXY_HEAD_BYTES_MAX: usize = 16 << 10;
 /// What registries count their users by.
 const AGENT: &str = concat!("skep/", env!("CARGO_PKG_VERSION"));
 
@@ -53,8 +58,6 @@ pub(super) struct Asked {
     pub(super) url: Uri,
     pub(super) headers: Vec<(HeaderName, String)>,
     pub(super) body: Upload,
-    /// For the connection's seal, and again for the answer's head.
-    pub(super) patience: Duration,
 }
 
 /// What is sent: so many bytes of a stream.
@@ -67,7 +70,9 @@ pub(super) struct Upload {
 
 /// A request's answer; reading its body blocks.
 pub(super) struct Answer {
-    pub(super) head: Parts,
+    /// The URL that was requested.
+    pub(super) url: Uri,
+    head: Parts,
     body: Incoming,
     link: Option<Link>,
     rest: Bytes,
@@ -82,13 +87,151 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// Hears how many bytes of a body are on their way; its failure ends the request.
 pub(super) type Sent<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
-/// Says what a connection to `HOST[:PORT]` is sealed with.
-type Seal<'a> = dyn Fn(&str) -> Result<Arc<ClientConfig>> + 'a;
+/// How far the latest request got.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Contact {
+    /// No name, no connection, or no response in time.
+    #[default]
+    None,
+    /// The TLS handshake or the proxy refused.
+    Refused,
+    /// An HTTP response came.
+    Answered,
+}
 
-/// Sends a request and waits for the head of its answer, whatever that says.
-pub(super) fn send(asked: Asked, trust: &Trust, sent: &mut Sent<'_>) -> Result<Answer> {
-    let name = format!("{} \"{}\"", verb(&asked.method), asked.url);
-    block_on(exchange(asked, &|host| trust.config(host), sent)).map_err(|e| e.within(name))
+/// Sends the requests of one session.
+pub(super) struct Client {
+    trust: Trust,
+    proxies: Proxies,
+    /// For the TLS handshake, and again for the head of the response.
+    pub(super) timeout: Duration,
+    /// The address that last answered for each origin.
+    addresses: RefCell<BTreeMap<String, SocketAddr>>,
+    pub(super) contact: Cell<Contact>,
+    /// The server's `Retry-After`, if it was too long to wait for, and its refusal.
+    pub(super) throttled: RefCell<Option<(Duration, Error)>>,
+}
+
+impl Client {
+    pub(super) fn new(trust: Trust, proxies: Proxies, timeout: Duration) -> Self {
+        Self {
+            trust,
+            proxies,
+            timeout,
+            addresses: RefCell::default(),
+            contact: Cell::default(),
+            throttled: RefCell::default(),
+        }
+    }
+
+    /// Sends a request and waits for the head of the response, whatever its status.
+    pub(super) fn send(&self, asked: Asked, sent: &mut Sent<'_>) -> Result<Answer> {
+        if let Some((_, refusal)) = &*self.throttled.borrow() {
+            return Err(refusal.clone());
+        }
+        let name = format!("{} \"{}\"", verb(&asked.method), asked.url);
+        block_on(self.exchange(asked, sent)).map_err(|e| e.within(name))
+    }
+
+    async fn exchange(&self, mut asked: Asked, sent: &mut Sent<'_>) -> Result<Answer> {
+        self.contact.set(Contact::Refused);
+        let proxy = self.proxies.choose(&asked.url)?;
+        self.contact.set(Contact::None);
+        let stream = match &proxy {
+            None => self.connect(&asked.url).await?,
+            Some(proxy) => self.connect_through(proxy, &asked.url).await?,
+        };
+        // A plain request goes to the proxy itself, with the whole URL.
+        let forwarder = proxy.filter(|_| !url::is_tls(&asked.url));
+        let is_forwarded = forwarder.is_some();
+        let authorization = forwarder.and_then(|proxy| proxy.authorization);
+        asked
+            .headers
+            .extend(authorization.map(|value| (PROXY_AUTHORIZATION, value)));
+        let answer = round_trip(stream, asked, is_forwarded, self.timeout, sent).await;
+        match &answer {
+            Ok(_) => self.contact.set(Contact::Answered),
+            // With TLS 1.3, a server refuses a client certificate after the handshake.
+            Err(Broken::Tls(_)) => self.contact.set(Contact::Refused),
+            Err(Broken::Other(_)) => {}
+        }
+        answer.map_err(|(Broken::Tls(error) | Broken::Other(error))| error)
+    }
+
+    async fn connect(&self, to: &Uri) -> Result<Box<dyn Duplex>> {
+        let origin = url::origin(to);
+        let last = self.addresses.borrow().get(&origin).copied();
+        let stream = dial((url::host(to), url::port(to)), last, self.timeout).await?;
+        if let Ok(address) = stream.peer_addr() {
+            self.addresses.borrow_mut().insert(origin, address);
+        }
+        self.secure(Box::new(stream), to).await
+    }
+
+    /// Starts TLS if the URL asks for it.
+    async fn secure(&self, stream: Box<dyn Duplex>, to: &Uri) -> Result<Box<dyn Duplex>> {
+        if !url::is_tls(to) {
+            return Ok(stream);
+        }
+        let handshake = async {
+            let host = url::host(to);
+            let name = ServerName::try_from(host.to_owned())
+                .map_err(|_| Error::invalid(format!("{host:?} is not a valid host name")))?;
+            let connector = TlsConnector::from(self.trust.config(url::authority(to))?);
+            let secured = connector.connect(name, stream).await;
+            secured.map_err(|e| trust::refused(&e))
+        };
+        let handshake = async {
+            handshake
+                .await
+                .inspect_err(|_| self.contact.set(Contact::Refused))
+        };
+        Ok(Box::new(handshake.or(late(self.timeout)).await?))
+    }
+
+    async fn connect_through(&self, proxy: &Proxy, to: &Uri) -> Result<Box<dyn Duplex>> {
+        let within = |e: Error| e.within(format_args!("proxy {}", url::authority(&proxy.url)));
+        let mut stream = self.connect(&proxy.url).await.map_err(within)?;
+        if !url::is_tls(to) {
+            return Ok(stream);
+        }
+        let status = tunnel(&mut stream, proxy, to).or(late(self.timeout)).await;
+        let status = status.map_err(within)?;
+        if status.starts_with('2') {
+            return self.secure(stream, to).await;
+        }
+        // With 5xx, the proxy could not reach the registry.
+        if !status.starts_with('5') {
+            self.contact.set(Contact::Refused);
+        }
+        Err(within(Error::internal(format!(
+            "CONNECT was refused: {status}"
+        ))))
+    }
+}
+
+/// Asks a proxy for a tunnel, and returns its status, such as `200 OK`.
+async fn tunnel(stream: &mut Box<dyn Duplex>, proxy: &Proxy, to: &Uri) -> Result<String> {
+    let target = format!("{}:{}", to.host().unwrap_or_default(), url::port(to));
+    let mut request =
+        format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: {AGENT}\r\n");
+    if let Some(authorization) = &proxy.authorization {
+        request += &format!("Proxy-Authorization: {authorization}\r\n");
+    }
+    stream.write_all((request + "\r\n").as_bytes()).await?;
+    stream.flush().await?;
+    // Byte by byte: what follows the head belongs to TLS.
+    let mut head = Vec::new();
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+        let mut byte = [0];
+        if stream.read(&mut byte).await? == 0 || head.len() == PROXY_HEAD_BYTES_MAX {
+            return Err(Error::internal("the response to CONNECT is not HTTP"));
+        }
+        head.extend(byte);
+    }
+    let head = String::from_utf8_lossy(&head);
+    let status = head.lines().next().and_then(|line| line.split_once(' '));
+    Ok(status.unwrap_or_default().1.escape_debug().to_string())
 }
 
 /// Sends JSON to a server that is no registry, as a binary has room for one client;
@@ -109,17 +252,27 @@ pub fn post(
             .map_err(|e| Error::invalid(format!("no URL: {e}")))?,
         headers: vec![(CONTENT_TYPE, "application/json".into())],
         body: Upload::bytes(json.to_string().into_bytes()),
-        patience,
     };
-    let (seal, mut sent) = (|_: &str| Ok(tls.clone()), |_| Ok(()));
+    let client = Client::new(Trust::fixed(&asked.url, tls), Proxies::default(), patience);
     // Not as long as a registry may take for a layer.
-    let answer = block_on(exchange(asked, &seal, &mut sent).or(late(patience)))?;
+    let answer = block_on(client.exchange(asked, &mut |_| Ok(())).or(late(patience)))?;
     Ok((answer.status().as_u16(), answer.document()?))
 }
 
-async fn exchange(asked: Asked, seal: &Seal<'_>, sent: &mut Sent<'_>) -> Result<Answer> {
-    let patience = asked.patience;
-    let stream = connect(&asked.url, seal, patience).await?;
+/// Why an open connection gave no response.
+enum Broken {
+    Tls(Error),
+    Other(Error),
+}
+
+async fn round_trip(
+    stream: Box<dyn Duplex>,
+    asked: Asked,
+    is_forwarded: bool,
+    patience: Duration,
+    sent: &mut Sent<'_>,
+) -> Result<Answer, Broken> {
+    let url = asked.url.clone();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
         .await
         .map_err(|e| broken(&e))?;
@@ -128,7 +281,7 @@ async fn exchange(asked: Asked, seal: &Seal<'_>, sent: &mut Sent<'_>) -> Result<
         let _ = connection.await;
     });
     let counter = Arc::clone(&asked.body.sent);
-    let response = sender.send_request(request(asked)?);
+    let response = sender.send_request(request(asked, is_forwarded).map_err(Broken::Other)?);
     let mut response = pin!(response);
     let (mut is_open, mut so_far) = (true, 0);
     let mut silence = Timer::after(patience);
@@ -140,18 +293,21 @@ async fn exchange(asked: Asked, seal: &Seal<'_>, sent: &mut Sent<'_>) -> Result<
         if now != so_far {
             so_far = now;
             if let Err(error) = sent(now) {
-                return Poll::Ready(Err(error));
+                return Poll::Ready(Err(Broken::Other(error)));
             }
             silence.set_after(SILENCE.max(patience));
         }
         if let Poll::Ready(answer) = response.as_mut().poll(context) {
             return Poll::Ready(answer.map_err(|e| broken(&e)));
         }
-        silence.poll(context).map(|_| Err(timed_out()))
+        silence
+            .poll(context)
+            .map(|_| Err(Broken::Other(timed_out())))
     })
     .await?;
     let (head, body) = response.into_parts();
     Ok(Answer {
+        url,
         head,
         body,
         link: is_open.then_some(link),
@@ -159,16 +315,22 @@ async fn exchange(asked: Asked, seal: &Seal<'_>, sent: &mut Sent<'_>) -> Result<
     })
 }
 
-fn request(asked: Asked) -> Result<Request<Upload>> {
-    let path = asked.url.path_and_query();
-    let path = path.map_or("/", |path| path.as_str());
-    let host = asked.url.authority().map_or("", |host| host.as_str());
+fn request(asked: Asked, is_forwarded: bool) -> Result<Request<Upload>> {
+    let target = match asked.url.path_and_query() {
+        _ if is_forwarded => asked.url.to_string(),
+        Some(path) => path.to_string(),
+        None => "/".to_owned(),
+    };
     let add = |request: Builder, (name, value): &(HeaderName, String)| request.header(name, value);
-    let request = Request::builder()
-        .method(asked.method)
-        .uri(path)
-        .header(HOST, host)
+    let mut request = Request::builder()
+        .uri(target)
+        .header(HOST, url::authority(&asked.url))
         .header(USER_AGENT, AGENT);
+    // hyper omits the length of an empty body, and Google's registries then answer 411.
+    if ![Method::GET, Method::HEAD].contains(&asked.method) {
+        request = request.header(CONTENT_LENGTH, asked.body.left);
+    }
+    let request = request.method(asked.method);
     asked
         .headers
         .iter()
@@ -177,102 +339,7 @@ fn request(asked: Asked) -> Result<Request<Upload>> {
         .map_err(|e| Error::invalid(format!("no request can be made of it: {e}")))
 }
 
-async fn connect(url: &Uri, seal: &Seal<'_>, patience: Duration) -> Result<Box<dyn Duplex>> {
-    let is_sealed = url.scheme_str() == Some("https");
-    let authority = url.authority().map_or("", |authority| authority.as_str());
-    let host = url.host().unwrap_or_default();
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let port = url.port_u16().unwrap_or(if is_sealed { 443 } else { 80 });
-    let reach = REACH.min(patience);
-    let named = look_up(host, port).or(late(reach)).await;
-    let addresses = named.map_err(|e| e.within(format_args!("dial tcp: lookup {host}")))?;
-    let mut refused = Error::internal(format!("dial tcp: lookup {host}: no such host"));
-    for address in addresses {
-        let dialed = async { Ok(TcpStream::connect(address).await?) };
-        let stream = match dialed.or(late(reach)).await {
-            Ok(stream) => stream,
-            Err(e) => {
-                refused = e.within(format_args!("dial tcp {address}: connect"));
-                continue;
-            }
-        };
-        if !is_sealed {
-            return Ok(Box::new(stream));
-        }
-        let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| Error::invalid(format!("{host:?} is no name of a host")))?;
-        let connector = TlsConnector::from(seal(authority)?);
-        let sealed = connector.connect(name, stream);
-        let sealed = async { sealed.await.map_err(|e| super::trust::refused(&e)) };
-        return Ok(Box::new(sealed.or(late(patience)).await?));
-    }
-    Err(refused)
-}
-
-/// Resolves a host name and a port. It may block.
-pub type Resolver = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
-
-static RESOLVER: std::sync::OnceLock<Resolver> = std::sync::OnceLock::new();
-
-/// Replaces the C library's resolver for this process. The first call counts.
-pub fn resolve_with(resolver: Resolver) {
-    let _ = RESOLVER.set(resolver);
-}
-
-async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
-    if let Ok(ip) = host.parse::<IpAddr>() {
-        return Ok(vec![(ip, port).into()]);
-    }
-    let is_local = host == "localhost" || host.trim_end_matches('.').ends_with(".local");
-    if !is_local && !reaches_names() {
-        return Err(Error::internal("network is unreachable"));
-    }
-    resolve(host.to_owned(), port).await.map_err(|e| {
-        let text = e.to_string();
-        let why = text.rsplit_once(": ").map_or(text.as_str(), |(_, why)| why);
-        let is_unknown = why.contains("not known") || why.contains("not resolve");
-        Error::internal(if is_unknown { "no such host" } else { why })
-    })
-}
-
-/// On a thread of its own. smol's pool would try without a pause where the system
-/// refuses one, past every patience, and keep for good to as few as it had.
-async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let (found, finds) = bounded(1);
-    let thread = std::thread::Builder::new().name("lookup".into());
-    thread.spawn(move || {
-        let addresses = match RESOLVER.get() {
-            Some(resolver) => resolver(&host, port),
-            None => (host, port).to_socket_addrs().map(Vec::from_iter),
-        };
-        // Whoever asked may have lost patience.
-        let _ = found.try_send(addresses);
-    })?;
-    finds.recv().await.map_err(io::Error::other)?
-}
-
-/// Whether packets to any name server have a way. Without one the C library
-/// waits for seconds all the same.
-fn reaches_names() -> bool {
-    let Ok(text) = std::fs::read_to_string("/etc/resolv.conf") else {
-        return true;
-    };
-    let named = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
-    let mut servers = text.lines().filter_map(named).peekable();
-    // Without any the one on this machine is asked.
-    servers.peek().is_none() || servers.any(has_way)
-}
-
-fn has_way(to: IpAddr) -> bool {
-    let from: SocketAddr = match to {
-        IpAddr::V4(_) => ([0; 4], 0).into(),
-        IpAddr::V6(_) => ([0; 16], 0).into(),
-    };
-    // Nothing is sent: the kernel only looks for a route.
-    UdpSocket::bind(from).is_ok_and(|socket| socket.connect((to, DNS_PORT)).is_ok())
-}
-
-async fn late<T>(patience: Duration) -> Result<T> {
+pub(super) async fn late<T>(patience: Duration) -> Result<T> {
     Timer::after(patience).await;
     Err(timed_out())
 }
@@ -281,13 +348,17 @@ fn timed_out() -> Error {
     Error::internal("i/o timeout")
 }
 
-/// What hyper says, with what is behind it.
-fn broken(e: &dyn std::error::Error) -> Error {
-    let mut last = e;
-    while let Some(source) = last.source() {
-        last = source;
+/// Finds the root cause of hyper's error.
+fn broken(e: &hyper::Error) -> Broken {
+    let mut cause: &(dyn std::error::Error + 'static) = e;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    Error::internal(last.to_string())
+    let is_tls = |e: &&io::Error| e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+    match cause.downcast_ref::<io::Error>().filter(is_tls) {
+        Some(e) => Broken::Tls(trust::refused(e)),
+        None => Broken::Other(Error::internal(cause.to_string())),
+    }
 }
 
 /// A method as Docker's errors say it.
@@ -359,6 +430,33 @@ impl Answer {
         value.and_then(|value| value.to_str().ok()).unwrap_or("")
     }
 
+    /// Where the response redirects to, if it does.
+    pub(super) fn redirect(&self) -> Result<Option<Uri>> {
+        let location = Some(self.header(LOCATION)).filter(|of| !of.is_empty());
+        let location = location.filter(|_| self.status().is_redirection());
+        location.map(|to| url::join(&self.url, to)).transpose()
+    }
+
+    /// How long an overloaded server asks to be left alone.
+    pub(super) fn retry_after(&self) -> Option<Duration> {
+        let overloaded = [
+            StatusCode::TOO_MANY_REQUESTS,
+            StatusCode::SERVICE_UNAVAILABLE,
+        ];
+        if !overloaded.contains(&self.status()) {
+            return None;
+        }
+        let value = self.header(RETRY_AFTER).trim();
+        if let Ok(seconds) = value.parse() {
+            return Some(Duration::from_secs(seconds));
+        }
+        // A node's clock may be wrong, so a date counts from the server's own.
+        let now =
+            httpdate::parse_http_date(self.header(DATE)).unwrap_or_else(|_| SystemTime::now());
+        let then = httpdate::parse_http_date(value).ok()?;
+        Some(then.duration_since(now).unwrap_or_default())
+    }
+
     /// The whole body, if it is no longer than a document may be.
     pub(super) fn document(self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
@@ -409,18 +507,7 @@ impl Read for Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::{cell::RefCell, net::TcpListener};
-
-    #[test]
-    fn a_name_is_looked_up() {
-        let found = block_on(look_up("localhost", 80)).unwrap();
-        assert!(!found.is_empty());
-        assert!(
-            found
-                .iter()
-                .all(|at| at.ip().is_loopback() && at.port() == 80)
-        );
-    }
+    use std::net::TcpListener;
 
     #[test]
     fn an_upload_ends_when_nobody_wants_it_any_more() {
@@ -432,15 +519,10 @@ mod tests {
             url: url.parse().unwrap(),
             headers: Vec::new(),
             body: Upload::new(Box::new(io::repeat(7)), 1 << 40),
-            patience: SILENCE,
         };
-        let trust = Trust {
-            folder: "/".into(),
-            anybody: true,
-            configs: RefCell::default(),
-        };
+        let client = Client::new(Trust::new("/".into(), true), Proxies::default(), SILENCE);
         let mut times = 0;
-        let sent = send(asked, &trust, &mut |_| {
+        let sent = client.send(asked, &mut |_| {
             times += 1;
             Err(Error::conflict("the client went away"))
         });

@@ -1,9 +1,9 @@
 //! Who somebody is to a registry: what Docker's clients send along, and the
 //! token or password that a registry's challenge asks for.
 
-use super::http::{Answer, Asked, Upload, send};
-use super::trust::Trust;
-use super::{HUB, HUB_LOGIN};
+use super::http::{Answer, Asked, Client, Upload};
+use super::session::{REDIRECTS_MAX, refusal};
+use super::{HUB, HUB_LOGIN, url};
 use crate::error::{Error, Result};
 use crate::reference::DEFAULT_DOMAIN;
 use base64::{
@@ -11,11 +11,11 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD},
 };
 use hyper::{
-    Method, Uri,
+    Method,
     header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE},
 };
 use serde::{Deserialize, Serialize};
-use std::{fmt, time::Duration};
+use std::fmt;
 
 /// Bytes of an `X-Registry-Auth` header: identity tokens have a few thousand.
 const HEADER_BYTES_MAX: usize = 64 << 10;
@@ -162,36 +162,29 @@ struct Token {
 /// The `Authorization` that a refusal asks for; `None`: it asks for a login,
 /// and there is none.
 pub(super) fn answer(
-    refusal: &Answer,
+    refused: &Answer,
     login: Option<&Login>,
     scope: &str,
-    trust: &Trust,
-    patience: Duration,
+    client: &Client,
 ) -> Result<Option<String>> {
     if let Some(login) = login.filter(|login| !login.registrytoken.is_empty()) {
         return Ok(Some(format!("Bearer {}", login.registrytoken)));
     }
-    let asked = challenge(refusal.header(WWW_AUTHENTICATE));
+    let asked = challenge(refused.header(WWW_AUTHENTICATE));
     if !asked.is_bearer {
         return Ok(login.map(Login::basic));
     }
-    let token = token(&asked, login, scope, trust, patience)?;
+    let token = token(&asked, login, scope, client)?;
     Ok(Some(format!("Bearer {token}")))
 }
 
-fn token(
-    asked: &Challenge,
-    login: Option<&Login>,
-    scope: &str,
-    trust: &Trust,
-    patience: Duration,
-) -> Result<String> {
+fn token(asked: &Challenge, login: Option<&Login>, scope: &str, client: &Client) -> Result<String> {
     let mut fields = vec![("service", asked.service.as_str())];
     if !scope.is_empty() {
         fields.push(("scope", scope));
     }
     let refresh = login.filter(|login| !login.identitytoken.is_empty());
-    let (mut headers, mut url) = (Vec::new(), asked.realm.clone());
+    let (mut headers, mut address) = (Vec::new(), asked.realm.clone());
     let (method, body) = match refresh {
         Some(login) => {
             fields.push(("grant_type", "refresh_token"));
@@ -199,35 +192,22 @@ fn token(
             fields.push(("refresh_token", login.identitytoken.as_str()));
             let kind = "application/x-www-form-urlencoded".to_owned();
             headers.push((CONTENT_TYPE, kind));
-            (Method::POST, Upload::bytes(form(&fields).into_bytes()))
+            (Method::POST, form(&fields).into_bytes())
         }
         None => {
             if let Some(login) = login {
                 fields.push(("account", login.username.as_str()));
                 headers.push((AUTHORIZATION, login.basic()));
             }
-            url += if url.contains('?') { "&" } else { "?" };
-            url += &form(&fields);
-            (Method::GET, Upload::default())
+            address += if address.contains('?') { "&" } else { "?" };
+            address += &form(&fields);
+            (Method::GET, Vec::new())
         }
     };
-    let url: Uri = url.parse().map_err(|e| {
-        Error::internal(format!(
-            "the registry's token server {:?}: {e}",
-            asked.realm
-        ))
-    })?;
-    let asked = Asked {
-        method,
-        url,
-        headers,
-        body,
-        patience,
-    };
-    let answer = send(asked, trust, &mut |_| Ok(()))?;
+    let answer = ask_token_server(client, (method, &address), &headers, &body)?;
     let status = answer.status();
     if !status.is_success() {
-        return Err(super::session::refusal(answer));
+        return Err(refusal(client, answer));
     }
     let told: Token = serde_json::from_slice(&answer.document()?)
         .map_err(|e| Error::internal(format!("the token server's answer: {e}")))?;
@@ -240,6 +220,48 @@ fn token(
     }
 }
 
+/// Sends a token request, and follows redirects. Credentials stay on the realm's host,
+/// and never go from TLS to plain HTTP.
+fn ask_token_server(
+    client: &Client,
+    (method, realm): (Method, &str),
+    headers: &[(hyper::header::HeaderName, String)],
+    body: &[u8],
+) -> Result<Answer> {
+    let first = url::parse(realm)?;
+    let mut target = first.clone();
+    for _ in 0..=REDIRECTS_MAX {
+        let is_trusted = url::host(&target).eq_ignore_ascii_case(url::host(&first))
+            && (url::is_tls(&target) || !url::is_tls(&first));
+        let asked = Asked {
+            method: if is_trusted {
+                method.clone()
+            } else {
+                Method::GET
+            },
+            url: target,
+            headers: if is_trusted {
+                headers.to_vec()
+            } else {
+                Vec::new()
+            },
+            body: Upload::bytes(if is_trusted {
+                body.to_vec()
+            } else {
+                Vec::new()
+            }),
+        };
+        let answer = client.send(asked, &mut |_| Ok(()))?;
+        match answer.redirect()? {
+            Some(next) => target = next,
+            None => return Ok(answer),
+        }
+    }
+    let server = url::authority(&first);
+    let message = format!("token server {server}: stopped after {REDIRECTS_MAX} redirects");
+    Err(Error::internal(message))
+}
+
 /// Fields as a query or a form has them.
 fn form(fields: &[(&str, &str)]) -> String {
     let pairs = fields
@@ -248,15 +270,14 @@ fn form(fields: &[(&str, &str)]) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
-            true => out.push(char::from(byte)),
-            false => out += &format!("%{byte:02X}"),
-        }
-    }
-    out
+fn escape(text: &str) -> impl fmt::Display {
+    use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'.')
+        .remove(b'~');
+    utf8_percent_encode(text, RESERVED)
 }
 
 #[cfg(test)]

@@ -3,34 +3,45 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | `http`, `trust` | one request; whose certificates are believed |
+//! | `http`, `dial`, `proxy`, `url` | one request, and its connection |
+//! | `trust` | TLS: trusted CAs and client certificates |
+//! | `cache` | recent manifests |
 //! | `login` | who somebody is, and what a registry's challenge asks for |
 //! | `session` | one repository of one registry: documents and blobs |
 //! | `pull`, `push` | whole images between a session and the store |
 //! | `source` | a bundle is made of what registries have |
 
+mod cache;
+mod dial;
 mod http;
 mod login;
+mod proxy;
 mod pull;
 mod push;
 mod session;
 mod source;
 mod trust;
+mod url;
 
-pub use http::{Resolver, post, resolve_with};
+pub use dial::{Resolver, is_in_hosts_file, resolve_with};
+pub use http::post;
 pub use login::Login;
+pub use proxy::Proxies;
 pub use pull::{Progress, Pulled, Step, Transfer};
 pub use push::Pushed;
 pub use source::Remote;
 pub use trust::{anybody, host_authorities};
 
 use crate::{
-    error::{Error, Result},
+    error::{Error, Kind, Result},
     reference::{DEFAULT_DOMAIN, Reference},
 };
+use cache::ManifestCache;
+use http::{Client, Contact};
 use hyper::Uri;
 use session::Session;
-use std::{net::IpAddr, path::PathBuf, time::Duration};
+use std::{net::IpAddr, path::PathBuf, rc::Rc, time::Duration};
+use trust::Trust;
 
 /// The host behind `docker.io`.
 const HUB: &str = "registry-1.docker.io";
@@ -39,10 +50,38 @@ const HUB_LOGIN: &str = "index.docker.io";
 /// Where Docker keeps the authorities of single registries.
 const CERTIFICATES: &str = "/etc/docker/certs.d";
 
-/// For an answer to begin, where somebody waits for an image.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// The same where the answer is only good to have.
-const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for each step of a request in a pull or push.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// The same for resolving a tag, which a service can do without. It covers one
+/// retransmission of a DNS query.
+const SHORT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A failed request, with what a caller needs to choose a fallback.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Failure {
+    pub error: Error,
+    /// No registry responded: there was no name, no connection, or a timeout.
+    pub is_unreachable: bool,
+    /// How long the registry asked to be left alone.
+    pub retry_after: Option<Duration>,
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self {
+            error,
+            is_unreachable: false,
+            retry_after: None,
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        failure.error
+    }
+}
 
 /// How registries are reached: what dockerd has flags for.
 #[derive(Clone, Debug)]
@@ -52,6 +91,8 @@ pub struct Registries {
     /// `HOST[:PORT]` or `ADDRESS/BITS`: any certificate will do, and none, too.
     insecure: Vec<String>,
     certificates: PathBuf,
+    proxies: Proxies,
+    cache: ManifestCache,
 }
 
 impl Default for Registries {
@@ -60,6 +101,8 @@ impl Default for Registries {
             mirrors: Vec::new(),
             insecure: Vec::new(),
             certificates: CERTIFICATES.into(),
+            proxies: Proxies::default(),
+            cache: ManifestCache::default(),
         }
     }
 }
@@ -67,7 +110,7 @@ impl Default for Registries {
 /// Where a repository may be found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Endpoint {
-    /// `https://HOST[:PORT]`, without a slash at its end.
+    /// `https://HOST[:PORT][/PATH]`, without a slash at its end.
     base: String,
     is_insecure: bool,
     /// It knows nobody's login for the registry that it stands for.
@@ -86,6 +129,27 @@ impl Registries {
             insecure: insecure.to_vec(),
             ..Self::default()
         })
+    }
+
+    /// Sends requests through proxies.
+    #[must_use]
+    pub fn with_proxies(self, proxies: Proxies) -> Self {
+        Self { proxies, ..self }
+    }
+
+    /// Reads certificates from another directory than `/etc/docker/certs.d`.
+    #[cfg(test)]
+    pub(crate) fn with_certificates(self, certificates: PathBuf) -> Self {
+        Self {
+            certificates,
+            ..self
+        }
+    }
+
+    /// The proxy settings in use.
+    #[must_use]
+    pub fn proxies(&self) -> &Proxies {
+        &self.proxies
     }
 
     /// Mirrors, as they were given.
@@ -109,7 +173,8 @@ impl Registries {
             host => host,
         };
         let endpoint = self.endpoint(host);
-        Session::open(self, &endpoint, "", Some(login), PATIENCE)?.check()
+        let client = self.client(&endpoint, PATIENCE);
+        Session::open(client, self.cache.clone(), &endpoint, "", Some(login))?.check()
     }
 
     /// Every tag that a repository has at its registry, as names.
@@ -121,8 +186,13 @@ impl Registries {
         tags.into_iter().map(name).collect()
     }
 
-    /// Opens the first endpoint of an image that does what is asked. Gives the
-    /// last one's refusal when none does.
+    fn client(&self, endpoint: &Endpoint, timeout: Duration) -> Rc<Client> {
+        let trust = Trust::new(self.certificates.clone(), endpoint.is_insecure);
+        Rc::new(Client::new(trust, self.proxies.clone(), timeout))
+    }
+
+    /// Tries the endpoints of an image in turn. If all fail, it returns the last
+    /// failure, unless that endpoint was unreachable and a mirror was faulty.
     fn first<T>(
         &self,
         name: &Reference,
@@ -130,23 +200,37 @@ impl Registries {
         login: Option<&Login>,
         patience: Duration,
         mut ask: impl FnMut(Session) -> Result<T>,
-    ) -> Result<T> {
-        let mut refused = None;
+    ) -> Result<T, Failure> {
+        let mut failed: Option<Failure> = None;
         for endpoint in self.endpoints(name) {
             let login = login.filter(|_| !endpoint.is_mirror);
             let scope = format!("repository:{}:{actions}", name.path);
-            let opened = Session::open(self, &endpoint, &scope, login, patience);
-            match opened.and_then(&mut ask) {
+            let client = self.client(&endpoint, patience);
+            let opened = Session::open(
+                Rc::clone(&client),
+                self.cache.clone(),
+                &endpoint,
+                &scope,
+                login,
+            );
+            let error = match opened.and_then(&mut ask) {
                 Ok(done) => return Ok(done),
-                Err(error) => {
-                    if endpoint.is_mirror {
-                        log::info!("mirror {}: {error}", endpoint.base);
-                    }
-                    refused = Some(error);
-                }
+                Err(error) => error,
+            };
+            if endpoint.is_mirror {
+                log::info!("mirror {}: {error}", endpoint.base);
             }
+            let failure = Failure {
+                is_unreachable: error.kind == Kind::Internal
+                    && client.contact.get() == Contact::None,
+                retry_after: client.throttled.take().map(|(wait, _)| wait),
+                error,
+            };
+            let is_fault = |of: &Failure| of.error.kind == Kind::Internal && !of.is_unreachable;
+            let earlier = failed.filter(|earlier| failure.is_unreachable && is_fault(earlier));
+            failed = earlier.or(Some(failure));
         }
-        Err(refused.unwrap_or_else(|| Error::internal("no registry is known")))
+        Err(failed.unwrap_or_else(|| Error::internal("no registry is known").into()))
     }
 
     fn endpoints(&self, name: &Reference) -> Vec<Endpoint> {
@@ -207,21 +291,21 @@ fn contains(block: &str, ip: IpAddr) -> bool {
 
 fn mirror(text: &str) -> Result<Uri> {
     let wrong = |why: &str| Error::invalid(format!("invalid mirror: {text:?}: {why}"));
-    let uri: Uri = text.parse().map_err(|_| wrong("it is no URL"))?;
+    let uri: Uri = text.parse().map_err(|_| wrong("it is not a URL"))?;
     match uri.scheme_str() {
         Some("http" | "https") => {}
         _ => return Err(wrong("it must begin with http:// or https://")),
     }
-    match uri.path_and_query().map_or("/", |path| path.as_str()) {
-        "/" | "" => Ok(uri),
-        _ => Err(wrong("a path is not allowed: name the host alone")),
+    if uri.query().is_some() || text.contains('#') {
+        return Err(wrong("a query or fragment is not allowed"));
     }
+    Ok(uri)
 }
 
 fn base(uri: &Uri) -> String {
     let scheme = uri.scheme_str().unwrap_or("https");
-    let host = uri.authority().map_or("", |host| host.as_str());
-    format!("{scheme}://{host}")
+    let path = uri.path().trim_end_matches('/');
+    format!("{scheme}://{}{path}", url::authority(uri))
 }
 
 #[cfg(test)]
@@ -260,7 +344,7 @@ mod tests {
         let both = ["http://cache.lan:5000", "https://registry-1.docker.io"];
         assert_eq!(bases("redis"), both);
         assert_eq!(bases("ghcr.io/a/b"), ["https://ghcr.io"]);
-        for wrong in ["cache.lan", "ftp://x", "https://x/y"] {
+        for wrong in ["cache.lan", "ftp://x", "https://x/?y"] {
             assert!(
                 Registries::new(&[wrong.to_owned()], &[]).is_err(),
                 "{wrong}"

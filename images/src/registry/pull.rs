@@ -2,12 +2,12 @@
 //! is not here. Every layer that came whole stays for the next try, and of the
 //! one that broke off what had come. The image appears at the end, or not.
 
-use super::{Login, PATIENCE, SHORT_PATIENCE, Session};
+use super::{Failure, Login, PATIENCE, SHORT_PATIENCE, Session};
 use crate::{
     archive::{self, Contents},
     config::ImageConfig,
     digest::Digest,
-    error::{Error, Kind, Result},
+    error::{Error, Result},
     manifest::{
         DOCUMENT_BYTES_MAX, Descriptor, Document, Index, Manifest, NAME_ANNOTATION, OCI_INDEX,
     },
@@ -77,15 +77,24 @@ impl Store {
         login: Option<&Login>,
         progress: &mut Progress<'_>,
     ) -> Result<Pulled> {
+        Ok(self.try_pull(name, platform, login, progress)?)
+    }
+
+    /// As [`Store::pull`], and tells whether the registry responded.
+    ///
+    /// # Errors
+    /// As of [`Store::pull`].
+    pub fn try_pull(
+        &self,
+        name: &str,
+        platform: Option<&Platform>,
+        login: Option<&Login>,
+        progress: &mut Progress<'_>,
+    ) -> Result<Pulled, Failure> {
         let name = name.parse::<Reference>()?.tagged();
-        let patience = match self.resolve(&name.to_string(), platform) {
-            // Only a newer one could come.
-            Ok(_) => SHORT_PATIENCE,
-            Err(_) => PATIENCE,
-        };
         let pulled = self
             .registries()
-            .first(&name, "pull", login, patience, |session| {
+            .first(&name, "pull", login, PATIENCE, |session| {
                 let mut pull = Pull {
                     store: self,
                     lease: Lease::new(&self.inner),
@@ -95,7 +104,7 @@ impl Store {
                 };
                 pull.run(platform)
             });
-        pulled.map_err(|error| in_words(&name, error))
+        pulled.map_err(|failure| in_words(&name, failure))
     }
 
     /// What a registry tells of a name. Asked when it is not here, and not for
@@ -104,11 +113,24 @@ impl Store {
     /// # Errors
     /// As of [`Store::pull`].
     pub fn ask_registry(&self, name: &str, login: Option<&Login>) -> Result<Distribution> {
+        Ok(self.try_ask_registry(name, login)?)
+    }
+
+    /// As [`Store::ask_registry`], and tells whether the registry responded.
+    ///
+    /// # Errors
+    /// As of [`Store::pull`].
+    pub fn try_ask_registry(
+        &self,
+        name: &str,
+        login: Option<&Login>,
+    ) -> Result<Distribution, Failure> {
         let name = name.parse::<Reference>()?.tagged();
         let told = self
             .registries()
             .first(&name, "pull", login, SHORT_PATIENCE, |mut session| {
-                let (target, text) = session.manifest(&name.path, &which(&name))?;
+                let (target, text) =
+                    session.manifest(&name.path, &which(&name), &|of| self.document(of))?;
                 let platforms = match Document::parse(&text)? {
                     Document::Index(index) => {
                         let images = index.manifests.into_iter().filter(Descriptor::is_image);
@@ -125,7 +147,7 @@ impl Store {
                     is_cached: false,
                 })
             });
-        told.map_err(|error| in_words(&name, error))
+        told.map_err(|failure| in_words(&name, failure))
     }
 }
 
@@ -140,12 +162,13 @@ struct Pull<'a, 'b> {
 impl Pull<'_, '_> {
     fn run(&mut self, platform: Option<&Platform>) -> Result<Pulled> {
         let before = self.store.distribution(&self.name.to_string()).ok();
-        let (mut target, text) = self.session.manifest(&self.name.path, &which(self.name))?;
+        let (mut target, text) = self.manifest(&which(self.name))?;
         let is_new = before.is_none_or(|before| before.descriptor.digest != target.digest);
         let was_brought = self.store.was_brought(&target.digest);
-        let manifest = self.variant(target.digest, text, platform)?;
+        let (manifest, is_listed) = self.variant(target.digest, text, platform)?;
         self.lease.adopt_arrived();
-        let config = self.config(&manifest, platform)?;
+        // The config of a cross-built image often names the builder's platform.
+        let config = self.config(&manifest, platform.filter(|_| !is_listed))?;
         self.layers(&manifest, &config)?;
         if self.name.digest.is_none() {
             let name = self.name.to_string();
@@ -171,24 +194,31 @@ impl Pull<'_, '_> {
         })
     }
 
-    /// Keeps the documents that lead to the one manifest that is wanted.
+    fn manifest(&mut self, which: &str) -> Result<(Descriptor, Vec<u8>)> {
+        let stored = |digest: &Digest| self.store.document(digest);
+        self.session.manifest(&self.name.path, which, &stored)
+    }
+
+    /// Stores the documents that lead to the wanted manifest. Also returns whether an
+    /// index named its platform.
     fn variant(
         &mut self,
         mut digest: Digest,
         mut text: Vec<u8>,
         platform: Option<&Platform>,
-    ) -> Result<Manifest> {
+    ) -> Result<(Manifest, bool)> {
+        let mut is_listed = false;
         let wanted = platform.cloned().unwrap_or_else(Platform::host);
         for _ in 0..=NESTING_MAX {
             self.lease.write(&mut text.as_slice(), Some(digest))?;
             let index = match Document::parse(&text)? {
-                Document::Manifest(manifest) => return Ok(manifest),
+                Document::Manifest(manifest) => return Ok((manifest, is_listed)),
                 Document::Index(index) => index,
             };
             let next = choose(&index, &wanted).ok_or_else(|| no_variant(&wanted))?;
             digest = next.digest;
-            let path = &self.name.path;
-            text = self.session.manifest(path, &digest.to_string())?.1;
+            is_listed |= next.platform.is_some();
+            text = self.manifest(&digest.to_string())?.1;
         }
         Err(Error::invalid(format!(
             "its image index nests deeper than {NESTING_MAX} levels"
@@ -211,7 +241,6 @@ impl Pull<'_, '_> {
         )?;
         let config = ImageConfig::parse(&self.store.inner.blobs.document(&link.digest)?)?;
         match platform {
-            // An index has said so already; a manifest alone does not.
             Some(wanted) if wanted.rank(&config.platform()).is_none() => Err(no_variant(wanted)),
             _ => Ok(config),
         }
@@ -341,8 +370,8 @@ pub(super) fn which(name: &Reference) -> String {
 }
 
 /// A registry's refusal as Docker tells it to who pulls.
-fn in_words(name: &Reference, error: Error) -> Error {
-    let (repository, message) = (name.familiar_repository(), &error.message);
+fn in_words(name: &Reference, failure: Failure) -> Failure {
+    let (repository, message) = (name.familiar_repository(), &failure.error.message);
     let message = match message.split(':').next() {
         Some("denied") => format!(
             "pull access denied for {repository}, repository does not exist or may require \
@@ -352,10 +381,7 @@ fn in_words(name: &Reference, error: Error) -> Error {
             format!("manifest for {} not found: {message}", name.familiar())
         }
         Some("name unknown") => format!("repository {repository} not found: {message}"),
-        _ => return error,
+        _ => return failure,
     };
-    Error {
-        kind: Kind::NotFound,
-        message,
-    }
+    Error::not_found(message).into()
 }

@@ -57,7 +57,8 @@ impl Store {
         let registries = self.registries();
         let endpoint = registries.endpoint(&name.domain);
         let scope = format!("repository:{}:pull,push", name.path);
-        let session = Session::open(registries, &endpoint, &scope, login, PATIENCE)?;
+        let client = registries.client(&endpoint, PATIENCE);
+        let session = Session::open(client, registries.cache.clone(), &endpoint, &scope, login)?;
         let mut push = Push {
             store: self,
             session,

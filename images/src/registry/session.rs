@@ -2,10 +2,11 @@
 //! go. What comes is held against its digest by who takes it.
 
 use super::{
-    Endpoint, Registries,
-    http::{Answer, Asked, Sent, Upload, send},
+    Endpoint,
+    cache::ManifestCache,
+    http::{Answer, Asked, Client, Contact, Sent, Upload},
     login::{self, Login},
-    trust::Trust,
+    url,
 };
 use crate::{
     config::null_as_default,
@@ -15,17 +16,28 @@ use crate::{
 };
 use hyper::{
     Method, StatusCode, Uri,
-    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION, RANGE, WWW_AUTHENTICATE},
+    header::{
+        ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName, LINK, LOCATION, RANGE, WWW_AUTHENTICATE,
+    },
 };
 use serde::Deserialize;
 use std::{
-    cell::RefCell,
+    collections::BTreeMap,
     io::{self, Read},
+    rc::Rc,
     time::Duration,
 };
 
-/// Places that one request is sent on to: storage behind a registry is one.
-const REDIRECTS_MAX: usize = 5;
+/// Most redirects of one request, as in Go.
+pub(super) const REDIRECTS_MAX: usize = 10;
+/// Longest `Retry-After` that a request waits out, and how often.
+const RETRY_WAIT_MAX: Duration = Duration::from_secs(5);
+const RETRIES_MAX: usize = 2;
+/// Most pages of a tag list, and most bytes of all its tags.
+const TAG_PAGES_MAX: usize = 2000;
+const TAG_BYTES_MAX: usize = 4 << 20;
+/// The header with a manifest's digest.
+const CONTENT_DIGEST: &str = "docker-content-digest";
 /// Bytes that are shown of a refusal that is no document.
 const REFUSAL_BYTES_MAX: usize = 256;
 /// Manifests and indexes, OCI's and Docker's.
@@ -35,98 +47,131 @@ const DOCUMENTS: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json";
 
 pub(super) struct Session {
-    /// `https://HOST[:PORT]`.
+    /// `https://HOST[:PORT]`, and a mirror's path.
     pub(super) base: String,
-    trust: Trust,
+    client: Rc<Client>,
+    cache: ManifestCache,
     login: Option<Login>,
     /// What a token is to allow: `repository:team/app:pull`.
     scope: String,
-    authorization: Option<String>,
-    patience: Duration,
+    /// The `Authorization` header for each origin that asked for one.
+    authorizations: BTreeMap<String, String>,
+    /// Origins that may ask for the login: the registry, and where `/v2/` redirects.
+    /// Blob storage is not among them.
+    own: Vec<String>,
 }
 
 impl Session {
-    /// Finds out how the registry is spoken to, and what it wants to know.
+    /// Finds out whether the registry speaks TLS, and authenticates.
     pub(super) fn open(
-        registries: &Registries,
+        client: Rc<Client>,
+        cache: ManifestCache,
         endpoint: &Endpoint,
         scope: &str,
         login: Option<&Login>,
-        patience: Duration,
     ) -> Result<Self> {
-        let trust = Trust {
-            folder: registries.certificates.clone(),
-            anybody: endpoint.is_insecure,
-            configs: RefCell::default(),
-        };
         let mut session = Self {
             base: endpoint.base.clone(),
-            trust,
+            client,
+            cache,
             login: login.cloned(),
             scope: scope.to_owned(),
-            authorization: None,
-            patience,
+            authorizations: BTreeMap::new(),
+            own: Vec::new(),
         };
         let plain = endpoint.base.replacen("https://", "http://", 1);
-        match session.greet() {
-            Err(error)
-                if error.kind == Kind::Internal
-                    && endpoint.is_insecure
-                    && plain != session.base =>
+        let answer = match session.ping() {
+            Err(_)
+                if endpoint.is_insecure
+                    && plain != session.base
+                    && session.client.contact.get() != Contact::Answered =>
             {
                 // It may not speak TLS at all.
                 session.base = plain;
-                session.greet()?;
+                session.ping()?
             }
-            greeted => greeted?,
+            answer => answer?,
+        };
+        match answer.status() {
+            StatusCode::UNAUTHORIZED => session.authorize(&answer)?,
+            status if status.is_success() => {}
+            _ => {
+                let url = answer.url.to_string();
+                return Err(session.refusal(answer).within(format_args!("Get {url:?}")));
+            }
         }
         Ok(session)
     }
 
-    fn greet(&mut self) -> Result<()> {
-        let url = format!("{}/v2/", self.base);
-        let answer = self.once(&Method::GET, &url, &[], Upload::default(), &mut |_| Ok(()))?;
-        match answer.status() {
-            StatusCode::UNAUTHORIZED => self.authorize(&answer),
-            status if status.is_success() => Ok(()),
-            _ => Err(refusal(answer).within(format_args!("Get {url:?}"))),
+    /// Requests `/v2/`, and notes where that leads.
+    fn ping(&mut self) -> Result<Answer> {
+        let first = self.url("/v2/")?;
+        let answer = self.follow(&Method::GET, first.clone(), &[], &[], false)?;
+        self.own = vec![url::origin(&first)];
+        if url::is_tls(&answer.url) || !url::is_tls(&first) {
+            self.own.push(url::origin(&answer.url));
         }
+        Ok(answer)
     }
 
     fn authorize(&mut self, refused: &Answer) -> Result<()> {
-        let (login, scope) = (self.login.as_ref(), &self.scope);
-        let answer = login::answer(refused, login, scope, &self.trust, self.patience)?;
-        match answer {
-            Some(answer) => {
-                self.authorization = Some(answer);
-                Ok(())
-            }
-            None => Err(Error::unauthorized(format!(
-                "Get \"{}/v2/\": no basic auth credentials",
+        let origin = url::origin(&refused.url);
+        let login = self.login.as_ref().filter(|_| self.own.contains(&origin));
+        let Some(header) = login::answer(refused, login, &self.scope, &self.client)? else {
+            let url = refused.url.to_string();
+            let message = format!("Get {url:?}: no basic auth credentials");
+            return Err(Error::unauthorized(message));
+        };
+        self.authorizations.insert(origin, header);
+        Ok(())
+    }
+
+    /// Whether the registry takes the login.
+    pub(super) fn check(&mut self) -> Result<()> {
+        let answer = self.ping()?;
+        match answer.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(Error::unauthorized(format!(
+                "login attempt to {}/v2/ failed with status: {status}",
                 self.base
             ))),
         }
     }
 
-    /// Whether the registry takes the login.
-    pub(super) fn check(&mut self) -> Result<()> {
-        let url = format!("{}/v2/", self.base);
-        let answer = self.once(&Method::GET, &url, &[], Upload::default(), &mut |_| Ok(()))?;
-        match answer.status() {
-            status if status.is_success() => Ok(()),
-            status => Err(Error::unauthorized(format!(
-                "login attempt to {url} failed with status: {status}"
-            ))),
-        }
-    }
-
-    /// A manifest or index, by tag or digest: its link and its bytes.
-    pub(super) fn manifest(&mut self, path: &str, which: &str) -> Result<(Descriptor, Vec<u8>)> {
-        let path = format!("/v2/{path}/manifests/{which}");
+    /// Returns a manifest or index, by tag or digest.
+    ///
+    /// Docker Hub counts each GET against the pull allowance, but not a HEAD. So a
+    /// HEAD finds the digest, and the content comes from `stored` or the cache if
+    /// either has it.
+    pub(super) fn manifest(
+        &mut self,
+        path: &str,
+        which: &str,
+        stored: &dyn Fn(&Digest) -> Option<Vec<u8>>,
+    ) -> Result<(Descriptor, Vec<u8>)> {
+        let url = self.url(&format!("/v2/{path}/manifests/{which}"))?;
         let accept = [(ACCEPT, DOCUMENTS.to_owned())];
-        let answer = self.get(&path, &accept)?;
-        let kind = answer.header(CONTENT_TYPE).to_owned();
-        let text = answer.document()?;
+        let head = self.follow(&Method::HEAD, url.clone(), &accept, &[], true)?;
+        if head.retry_after().is_some() {
+            return Err(self.refusal(head));
+        }
+        // After any other failure the GET tells the reason, or the registry lacks HEAD.
+        let digest = which
+            .parse()
+            .or_else(|_| head.header(CONTENT_DIGEST).parse());
+        let known = digest.ok().filter(|_| head.status().is_success());
+        let known = known.and_then(|digest: Digest| {
+            let text = stored(&digest).or_else(|| self.cache.get(&digest));
+            text.filter(|text| Digest::of(text) == digest)
+        });
+        let (kind, text) = match known {
+            Some(text) => (head.header(CONTENT_TYPE).to_owned(), text),
+            None => {
+                drop(head);
+                let answer = self.get(url, &accept)?;
+                (answer.header(CONTENT_TYPE).to_owned(), answer.document()?)
+            }
+        };
         let digest = Digest::of(&text);
         if which.contains(':') && which != digest.to_string() {
             return Err(Error::invalid(format!(
@@ -134,23 +179,46 @@ impl Session {
                  {digest}"
             )));
         }
+        self.cache.put(digest, &text);
         Ok((Descriptor::new(&kind, digest, text.len() as u64), text))
     }
 
-    /// The tags of a repository: as many as the registry tells at once.
+    /// Lists the tags of a repository, following the `Link` to each next page.
     pub(super) fn tags(&mut self, path: &str) -> Result<Vec<String>> {
-        let answer = self.get(&format!("/v2/{path}/tags/list"), &[])?;
-        let told: Tags = serde_json::from_slice(&answer.document()?)
-            .map_err(|e| Error::internal(format!("the registry's list of tags: {e}")))?;
-        Ok(told.tags)
+        let mut url = self.url(&format!("/v2/{path}/tags/list"))?;
+        let (mut tags, mut bytes) = (Vec::new(), 0);
+        for _ in 0..TAG_PAGES_MAX {
+            let answer = self.get(url, &[])?;
+            let links = answer
+                .header(LINK)
+                .split('<')
+                .filter_map(|of| of.split_once('>'));
+            let next = links.into_iter().find(|(_, about)| about.contains("next"));
+            let next = next.map(|(to, _)| url::join(&answer.url, to)).transpose()?;
+            let page: Tags = serde_json::from_slice(&answer.document()?)
+                .map_err(|e| Error::internal(format!("the registry's list of tags: {e}")))?;
+            bytes += page
+                .tags
+                .iter()
+                .map(|tag| tag.len() + size_of::<String>())
+                .sum::<usize>();
+            tags.extend(page.tags);
+            match next {
+                None => return Ok(tags),
+                Some(_) if bytes > TAG_BYTES_MAX => break,
+                Some(next) => url = next,
+            }
+        }
+        let message = format!("{path} has too many tags to list: pull them by name");
+        Err(Error::invalid(message))
     }
 
     /// A blob's bytes from one on.
     pub(super) fn blob(&mut self, path: &str, digest: &Digest, from: u64) -> Result<Answer> {
-        let path = format!("/v2/{path}/blobs/{digest}");
+        let url = self.url(&format!("/v2/{path}/blobs/{digest}"))?;
         let range = [(RANGE, format!("bytes={from}-"))];
         let is_whole = from == 0;
-        let mut answer = self.get(&path, if is_whole { &[] } else { &range })?;
+        let mut answer = self.get(url, if is_whole { &[] } else { &range })?;
         if !is_whole && answer.status() != StatusCode::PARTIAL_CONTENT {
             // It knows no ranges: what is here already comes again.
             io::copy(&mut (&mut answer).take(from), &mut io::sink())?;
@@ -159,12 +227,11 @@ impl Session {
     }
 
     pub(super) fn has_blob(&mut self, path: &str, digest: &Digest) -> Result<bool> {
-        let path = format!("/v2/{path}/blobs/{digest}");
-        let answer = self.call(&Method::HEAD, &path, &[])?;
+        let url = self.url(&format!("/v2/{path}/blobs/{digest}"))?;
+        let answer = self.follow(&Method::HEAD, url, &[], &[], true)?;
         match answer.status() {
             StatusCode::NOT_FOUND => Ok(false),
-            status if status.is_success() => Ok(true),
-            _ => Err(refusal(answer)),
+            _ => self.successful(answer).map(|_| true),
         }
     }
 
@@ -176,15 +243,17 @@ impl Session {
         body: Upload,
         sent: &mut Sent<'_>,
     ) -> Result<()> {
-        let answer = self.call(&Method::POST, &format!("/v2/{path}/blobs/uploads/"), &[])?;
+        let url = self.url(&format!("/v2/{path}/blobs/uploads/"))?;
+        let answer = self.follow(&Method::POST, url, &[], &[], true)?;
         if answer.status() != StatusCode::ACCEPTED {
-            return Err(refusal(answer));
+            return Err(self.refusal(answer));
         }
-        let place = self.absolute(answer.header(LOCATION));
-        let mark = if place.contains('?') { '&' } else { '?' };
-        let url = format!("{place}{mark}digest={digest}");
+        let place = url::join(&answer.url, answer.header(LOCATION))?;
+        let mark = if place.query().is_some() { '&' } else { '?' };
+        let url = url::parse(&format!("{place}{mark}digest={digest}"))?;
         let kind = [(CONTENT_TYPE, "application/octet-stream".to_owned())];
-        stored(self.once(&Method::PUT, &url, &kind, body, sent)?)
+        let answer = self.once(&Method::PUT, url, &kind, body, sent)?;
+        self.successful(answer).map(drop)
     }
 
     /// Sends a document under a tag or its digest.
@@ -195,89 +264,87 @@ impl Session {
         text: Vec<u8>,
         kind: &str,
     ) -> Result<()> {
-        let url = format!("{}/v2/{path}/manifests/{which}", self.base);
+        let url = self.url(&format!("/v2/{path}/manifests/{which}"))?;
         let kind = [(CONTENT_TYPE, kind.to_owned())];
-        let body = Upload::bytes(text);
-        stored(self.once(&Method::PUT, &url, &kind, body, &mut |_| Ok(()))?)
+        let answer = self.follow(&Method::PUT, url, &kind, &text, true)?;
+        self.successful(answer).map(drop)
     }
 
-    fn get(&mut self, path: &str, headers: &[(HeaderName, String)]) -> Result<Answer> {
-        let answer = self.call(&Method::GET, path, headers)?;
-        match answer.status().is_success() {
-            true => Ok(answer),
-            false => Err(refusal(answer)),
-        }
+    fn get(&mut self, url: Uri, headers: &[(HeaderName, String)]) -> Result<Answer> {
+        let answer = self.follow(&Method::GET, url, headers, &[], true)?;
+        self.successful(answer)
     }
 
-    /// A request without a body: sent on where the registry says so, and once
-    /// more when the token has run out.
-    fn call(
+    /// Sends a request, follows its redirects, and waits out a short `Retry-After`.
+    /// With `authorizes`, it answers one challenge of each origin.
+    fn follow(
         &mut self,
         method: &Method,
-        path: &str,
+        mut url: Uri,
         headers: &[(HeaderName, String)],
+        body: &[u8],
+        authorizes: bool,
     ) -> Result<Answer> {
-        let mut url = format!("{}{path}", self.base);
-        let mut is_renewed = false;
-        for _ in 0..=REDIRECTS_MAX {
-            let answer = self.once(method, &url, headers, Upload::default(), &mut |_| Ok(()))?;
-            let status = answer.status();
-            if status == StatusCode::UNAUTHORIZED && !is_renewed && self.is_own(&url) {
-                is_renewed = true;
+        let first = url.to_string();
+        let (mut redirects, mut retries, mut challengers) = (0, 0, Vec::new());
+        let wait_max = RETRY_WAIT_MAX.min(self.client.timeout / 2);
+        while redirects <= REDIRECTS_MAX {
+            let body = Upload::bytes(body.to_vec());
+            let answer = self.once(method, url.clone(), headers, body, &mut |_| Ok(()))?;
+            let origin = url::origin(&url);
+            let is_challenge = answer.status() == StatusCode::UNAUTHORIZED;
+            let wait = answer.retry_after().filter(|wait| *wait <= wait_max);
+            if is_challenge && authorizes && !challengers.contains(&origin) {
+                challengers.push(origin);
                 self.authorize(&answer)?;
-            } else if status.is_redirection() && !answer.header(LOCATION).is_empty() {
-                url = self.absolute(answer.header(LOCATION));
+            } else if let Some(wait) = wait.filter(|_| retries < RETRIES_MAX) {
+                retries += 1;
+                std::thread::sleep(wait);
+            } else if let Some(next) = answer.redirect()? {
+                redirects += 1;
+                url = next;
             } else {
                 return Ok(answer);
             }
         }
-        let method = method.as_str();
-        let message = format!("{method} {path:?}: stopped after {REDIRECTS_MAX} redirects");
+        let message = format!("{method} {first:?}: stopped after {REDIRECTS_MAX} redirects");
         Err(Error::internal(message))
     }
 
     fn once(
         &self,
         method: &Method,
-        url: &str,
+        url: Uri,
         headers: &[(HeaderName, String)],
         body: Upload,
         sent: &mut Sent<'_>,
     ) -> Result<Answer> {
-        let wrong = |e| Error::internal(format!("the registry names {url:?}: {e}"));
         let mut headers = headers.to_vec();
-        // Storage elsewhere has its own way to know who asks.
-        if let Some(own) = self.authorization.as_ref().filter(|_| self.is_own(url)) {
-            headers.push((AUTHORIZATION, own.clone()));
-        }
+        let authorization = self.authorizations.get(&url::origin(&url));
+        headers.extend(authorization.map(|value| (AUTHORIZATION, value.clone())));
+        let method = method.clone();
         let asked = Asked {
-            method: method.clone(),
-            url: url.parse::<Uri>().map_err(wrong)?,
+            method,
+            url,
             headers,
             body,
-            patience: self.patience,
         };
-        send(asked, &self.trust, sent)
+        self.client.send(asked, sent)
     }
 
-    fn is_own(&self, url: &str) -> bool {
-        let rest = url.strip_prefix(&self.base);
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    fn url(&self, path: &str) -> Result<Uri> {
+        url::parse(&format!("{}{path}", self.base))
     }
 
-    /// A place that the registry names, from its own root or in full.
-    fn absolute(&self, place: &str) -> String {
-        match place.contains("://") {
-            true => place.to_owned(),
-            false => format!("{}/{}", self.base, place.trim_start_matches('/')),
+    fn successful(&self, answer: Answer) -> Result<Answer> {
+        match answer.status().is_success() {
+            true => Ok(answer),
+            false => Err(self.refusal(answer)),
         }
     }
-}
 
-fn stored(answer: Answer) -> Result<()> {
-    match answer.status().is_success() {
-        true => Ok(()),
-        false => Err(refusal(answer)),
+    fn refusal(&self, answer: Answer) -> Error {
+        refusal(&self.client, answer)
     }
 }
 
@@ -303,8 +370,20 @@ struct Reason {
     message: String,
 }
 
-/// An answer that is no success, as Docker tells it: `manifest unknown: …`.
-pub(super) fn refusal(answer: Answer) -> Error {
+/// Turns a failed response into an error. After a `Retry-After`, the client sends no
+/// further requests.
+pub(super) fn refusal(client: &Client, answer: Answer) -> Error {
+    let wait = answer.retry_after();
+    let mut error = error_of(answer);
+    if let Some(wait) = wait {
+        error.message += &format!(" (the registry asks to wait {} s)", wait.as_secs());
+        client.throttled.replace(Some((wait, error.clone())));
+    }
+    error
+}
+
+/// Words a failed response as Docker does: `manifest unknown: …`.
+fn error_of(answer: Answer) -> Error {
     let status = answer.status();
     // RFC 6750: known, but not allowed to; or the thing is not there at all.
     if answer
@@ -323,6 +402,9 @@ pub(super) fn refusal(answer: Answer) -> Error {
         }
         (None, "") if status == StatusCode::UNAUTHORIZED => {
             "unauthorized: authentication required".to_owned()
+        }
+        (None, "") if status == StatusCode::TOO_MANY_REQUESTS => {
+            format!("toomanyrequests: {status}: wait, log in, or use a mirror")
         }
         (None, "") => {
             let shown = text.get(..REFUSAL_BYTES_MAX).unwrap_or(&text);

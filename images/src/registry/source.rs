@@ -78,10 +78,10 @@ impl Source for Remote<'_> {
         let asked = self
             .registries
             .first(name, "pull", login.as_ref(), PATIENCE, |mut session| {
-                let (target, text) = session.manifest(&name.path, &which(name))?;
+                let (target, text) = session.manifest(&name.path, &which(name), &|_| None)?;
                 Ok((session, target, text))
             });
-        let (session, target, text) = match asked {
+        let (session, target, text) = match asked.map_err(crate::Error::from) {
             Err(error) if error.kind == Kind::NotFound => return Ok(None),
             asked => asked?,
         };
@@ -109,7 +109,7 @@ impl Source for Remote<'_> {
         if matches!(place, Place::Blob(_)) {
             return Ok(Some(Box::new(session.blob(path, blob, 0)?)));
         }
-        let text = match session.manifest(path, &blob.to_string()) {
+        let text = match session.manifest(path, &blob.to_string(), &|_| None) {
             Err(error) if error.kind == Kind::NotFound => return Ok(None),
             asked => asked?.1,
         };

@@ -2,16 +2,21 @@
 //! for one registry those that Docker keeps for it. No list of authorities is
 //! in the program: it would be as old as the program is.
 
+use super::url;
+use crate::digest::Digest;
 use crate::error::{Error, Result};
+use hyper::Uri;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
     crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
-    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::ParsedCertificate,
 };
 use std::{
     cell::RefCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env, fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -28,14 +33,31 @@ const BUNDLES: [&str; 4] = [
 /// How the other end of a connection is judged.
 pub(super) struct Trust {
     /// A folder a registry, as `/etc/docker/certs.d` has them.
-    pub(super) folder: PathBuf,
+    folder: PathBuf,
     /// Nothing is asked of it: the user said so.
-    pub(super) anybody: bool,
+    anybody: bool,
     /// By the registry that each is for: reading them takes its time.
-    pub(super) configs: RefCell<BTreeMap<String, Arc<ClientConfig>>>,
+    configs: RefCell<BTreeMap<String, Arc<ClientConfig>>>,
 }
 
 impl Trust {
+    pub(super) fn new(folder: PathBuf, anybody: bool) -> Self {
+        let configs = RefCell::default();
+        Self {
+            folder,
+            anybody,
+            configs,
+        }
+    }
+
+    /// Uses the caller's configuration for the one server of `url`.
+    pub(super) fn fixed(url: &Uri, config: Arc<ClientConfig>) -> Self {
+        let mut trust = Self::new(PathBuf::new(), false);
+        let authority = url::authority(url).to_owned();
+        trust.configs.get_mut().insert(authority, config);
+        trust
+    }
+
     /// What a connection to `HOST[:PORT]` is made with.
     pub(super) fn config(&self, authority: &str) -> Result<Arc<ClientConfig>> {
         if let Some(known) = self.configs.borrow().get(authority) {
@@ -52,30 +74,48 @@ impl Trust {
         let builder = builder
             .with_safe_default_protocol_versions()
             .map_err(|e| Error::internal(format!("tls: {e}")))?;
-        if self.anybody {
-            let builder = builder
-                .dangerous()
-                .with_custom_certificate_verifier(anybody());
+        let mut roots = Roots {
+            store: RootCertStore::empty(),
+            digests: BTreeSet::new(),
+        };
+        if !self.anybody {
+            for path in host_authorities()
+                .into_iter()
+                .chain(self.files(authority, "crt"))
+            {
+                roots.add(&path)?;
+            }
+        }
+        let verifier = Verifier {
+            provider: ring::default_provider(),
+            roots: (!self.anybody).then_some(roots),
+        };
+        let builder = builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let Some(certificate) = self.files(authority, "cert").into_iter().next() else {
             return Ok(builder.with_no_client_auth());
-        }
-        let mut roots = RootCertStore::empty();
-        for path in self.files(authority) {
-            add(&mut roots, &path)?;
-        }
-        let builder = builder.with_root_certificates(roots);
-        Ok(builder.with_no_client_auth())
+        };
+        let key = certificate.with_extension("key");
+        let secret = PrivateKeyDer::from_pem_file(&key).map_err(|e| {
+            let name = certificate.display();
+            invalid(
+                &key,
+                &format!("missing key for client certificate {name}: {e}"),
+            )
+        })?;
+        let config = builder.with_client_auth_cert(certificates(&certificate)?, secret);
+        config.map_err(|e| invalid(&certificate, &e))
     }
 
-    fn files(&self, authority: &str) -> Vec<PathBuf> {
-        let mut files: Vec<PathBuf> = host_authorities().into_iter().collect();
-        // The name is a part of an image's: it has no slash, and is not `..`.
-        let own = fs::read_dir(self.folder.join(authority));
-        let own = own
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path());
-        files.extend(own.filter(|path| path.extension().is_some_and(|end| end == "crt")));
+    /// Lists the files with an extension in the registry's directory, sorted.
+    fn files(&self, authority: &str, extension: &str) -> Vec<PathBuf> {
+        // An authority has no slash.
+        let entries = fs::read_dir(self.folder.join(authority));
+        let paths = entries.into_iter().flatten().flatten().map(|of| of.path());
+        let has_extension = |path: &PathBuf| path.extension().is_some_and(|end| end == extension);
+        let mut files: Vec<PathBuf> = paths.filter(has_extension).collect();
+        files.sort();
         files
     }
 }
@@ -92,26 +132,71 @@ pub fn host_authorities() -> Option<PathBuf> {
 
 /// For who asks nothing of the other end's certificate.
 pub fn anybody() -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Anybody(Arc::new(ring::default_provider())))
+    Arc::new(Verifier {
+        provider: ring::default_provider(),
+        roots: None,
+    })
 }
 
-fn add(roots: &mut RootCertStore, path: &Path) -> Result<()> {
-    let within = |why: &dyn std::fmt::Display| Error::invalid(format!("{}: {why}", path.display()));
-    let text = fs::read(path).map_err(|e| within(&e))?;
-    for certificate in CertificateDer::pem_slice_iter(&text) {
-        // One that rustls does not take is no reason to believe none.
-        let _ = roots.add(certificate.map_err(|e| within(&e))?);
+fn invalid(path: &Path, why: &dyn std::fmt::Display) -> Error {
+    Error::invalid(format!("{}: {why}", path.display()))
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let text = fs::read(path).map_err(|e| invalid(path, &e))?;
+    let all: Result<_, _> = CertificateDer::pem_slice_iter(&text).collect();
+    all.map_err(|e| invalid(path, &e))
+}
+
+/// The trusted certificates.
+#[derive(Debug)]
+struct Roots {
+    store: RootCertStore,
+    /// Of each, to recognise a server that presents one of them as its own.
+    digests: BTreeSet<Digest>,
+}
+
+impl Roots {
+    fn add(&mut self, path: &Path) -> Result<()> {
+        for certificate in certificates(path)? {
+            self.digests.insert(Digest::of(&certificate));
+            // One that rustls cannot parse must not disable the others.
+            let _ = self.store.add(certificate);
+        }
+        Ok(())
     }
-    Ok(())
+}
+
+/// Whether webpki refused a certificate only for its place in a chain. It checks the
+/// validity period before that.
+fn is_chain_error(error: &rustls::Error) -> bool {
+    match error {
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,
+        rustls::Error::InvalidCertificate(CertificateError::Other(other)) => {
+            matches!(
+                other.0.downcast_ref(),
+                Some(webpki::Error::CaUsedAsEndEntity)
+            )
+        }
+        _ => false,
+    }
 }
 
 /// Why a connection was not made, in Docker's words where they are known.
 pub(super) fn refused(e: &io::Error) -> Error {
     let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     let why = match inner {
-        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "failed to verify certificate: x509: certificate signed by unknown authority".to_owned()
+        Some(error) if is_chain_error(error) => {
+            "failed to verify certificate: x509: certificate signed by unknown authority: \
+             copy its CA certificate to /etc/docker/certs.d/HOST[:PORT]/ca.crt"
+                .to_owned()
         }
+        Some(
+            error @ rustls::Error::InvalidCertificate(
+                CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYetContext { .. },
+            ),
+        ) => format!("{error}: check this node's clock"),
         Some(rustls::Error::InvalidMessage(_)) => {
             "first record does not look like a TLS handshake".to_owned()
         }
@@ -121,19 +206,42 @@ pub(super) fn refused(e: &io::Error) -> Error {
     Error::internal(format!("tls: {why}"))
 }
 
-/// Takes every certificate, if only its owner signs with it.
+/// Verifies a server as Go does: by its chain, or because its own certificate is
+/// trusted. The latter covers the self-signed certificate of `openssl req -x509`,
+/// which webpki refuses because it is marked as a CA.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct Verifier {
+    provider: CryptoProvider,
+    /// `None` accepts any certificate.
+    roots: Option<Roots>,
+}
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
         _ocsp_response: &[u8],
-        _now: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let Some(roots) = &self.roots else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let leaf = ParsedCertificate::try_from(end_entity)?;
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let store = &roots.store;
+        match verify_server_cert_signed_by_trust_anchor(
+            &leaf,
+            store,
+            intermediates,
+            now,
+            algorithms,
+        ) {
+            Err(e) if is_chain_error(&e) && roots.digests.contains(&Digest::of(end_entity)) => {}
+            verified => verified?,
+        }
+        verify_server_name(&leaf, name)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -143,7 +251,7 @@ impl ServerCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.0.signature_verification_algorithms;
+        let known = &self.provider.signature_verification_algorithms;
         verify_tls12_signature(message, certificate, signed, known)
     }
 
@@ -153,11 +261,13 @@ impl ServerCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.0.signature_verification_algorithms;
+        let known = &self.provider.signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signed, known)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -175,7 +175,7 @@ fn bad_layers() -> Vec<Case> {
         layer(
             "no tar at all",
             Tar(b"no tar ".repeat(300)),
-            &["first entry: archive/tar: invalid tar header (numeric field was not a number)"],
+            &["first entry: archive/tar: invalid tar header: this is not a tar archive"],
         ),
         layer(
             "folder with a body",

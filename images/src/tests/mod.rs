@@ -12,6 +12,7 @@ mod layers;
 mod names;
 mod parts;
 mod registry;
+mod registry_http;
 mod room;
 mod sharing;
 mod space;

@@ -205,6 +205,9 @@ pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
     let reason = match e.kind() {
         io::ErrorKind::UnexpectedEof => "unexpected EOF".into(),
         _ if text.contains("failed to read entire block") => "unexpected EOF".into(),
+        io::ErrorKind::Other if last.is_empty() => {
+            "archive/tar: invalid tar header: this is not a tar archive".into()
+        }
         io::ErrorKind::Other => {
             // What follows a colon is some of the archive, which may be anything.
             let what = text.split(':').next().unwrap_or_default();

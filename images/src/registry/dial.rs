@@ -1,0 +1,203 @@
+//! Resolves a host and opens a TCP connection to the first address that answers.
+
+use super::http::late;
+use crate::error::{Error, Result};
+use smol::{
+    Timer,
+    channel::bounded,
+    future::{FutureExt as _, poll_fn},
+    net::TcpStream,
+};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
+    task::Poll,
+    time::Duration,
+};
+
+/// Longest wait for a name, and again for a connection. It allows for a few lost packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Head start of each address before the next is tried too (RFC 8305, section 5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const DNS_PORT: u16 = 53;
+
+/// Connects to a host. `last` is the address that answered last time, and is tried first.
+pub(super) async fn dial(
+    (host, port): (&str, u16),
+    last: Option<SocketAddr>,
+    timeout: Duration,
+) -> Result<TcpStream> {
+    let timeout = CONNECT_TIMEOUT.min(timeout);
+    let found = look_up(host, port).or(late(timeout)).await;
+    let found = found.map_err(|e| e.within(format_args!("dial tcp: lookup {host}")))?;
+    let addresses = in_order(found, last);
+    let Some(&first) = addresses.first() else {
+        return Err(Error::internal(format!(
+            "dial tcp: lookup {host}: no such host"
+        )));
+    };
+    let timed_out = async { late(timeout).await.map_err(|error| (first, error)) };
+    let connected = race(addresses).or(timed_out).await;
+    connected.map_err(|(address, e)| e.within(format_args!("dial tcp {address}: connect")))
+}
+
+/// Alternates the address families, so that a dead one costs one delay.
+fn in_order(mut addresses: Vec<SocketAddr>, last: Option<SocketAddr>) -> Vec<SocketAddr> {
+    addresses.sort_by_key(|address| Some(*address) != last);
+    let starts_with_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    let mut counts = [0, 0];
+    let mut ranked: Vec<_> = (addresses.into_iter())
+        .map(|address| {
+            let family = usize::from(address.is_ipv4() != starts_with_v4);
+            counts[family] += 1;
+            (counts[family], family, address)
+        })
+        .collect();
+    ranked.sort();
+    ranked.into_iter().map(|(.., address)| address).collect()
+}
+
+/// Starts one attempt after the other, and keeps them all running. Needs an address.
+async fn race(addresses: Vec<SocketAddr>) -> Result<TcpStream, (SocketAddr, Error)> {
+    let mut waiting = addresses.into_iter();
+    let mut attempts = Vec::new();
+    let mut next = Timer::after(Duration::ZERO);
+    poll_fn(|context| {
+        while next.poll(context).is_ready() {
+            let Some(address) = waiting.next() else { break };
+            attempts.push((address, TcpStream::connect(address).boxed()));
+            next.set_after(ATTEMPT_DELAY);
+        }
+        let mut index = 0;
+        while let Some((address, attempt)) = attempts.get_mut(index) {
+            match (attempt.poll(context), *address) {
+                (Poll::Pending, _) => index += 1,
+                (Poll::Ready(Ok(stream)), _) => return Poll::Ready(Ok(stream)),
+                (Poll::Ready(Err(error)), address) => {
+                    drop(attempts.remove(index));
+                    match waiting.next() {
+                        Some(other) => attempts.push((other, TcpStream::connect(other).boxed())),
+                        None if attempts.is_empty() => {
+                            return Poll::Ready(Err((address, error.into())));
+                        }
+                        None => {}
+                    }
+                }
+            }
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+/// Resolves a host name and a port. It may block.
+pub type Resolver = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
+
+static RESOLVER: std::sync::OnceLock<Resolver> = std::sync::OnceLock::new();
+
+/// Replaces the C library's resolver for this process. The first call counts.
+pub fn resolve_with(resolver: Resolver) {
+    let _ = RESOLVER.set(resolver);
+}
+
+async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(vec![(ip, port).into()]);
+    }
+    let is_local = host == "localhost" || host.trim_end_matches('.').ends_with(".local");
+    if !is_local && !reaches_names() && !is_in_hosts_file(host) {
+        return Err(Error::internal("network is unreachable"));
+    }
+    resolve(host.to_owned(), port).await.map_err(|e| {
+        let text = e.to_string();
+        let why = text.rsplit_once(": ").map_or(text.as_str(), |(_, why)| why);
+        let is_unknown = why.contains("not known") || why.contains("not resolve");
+        Error::internal(if is_unknown { "no such host" } else { why })
+    })
+}
+
+/// Whether `/etc/hosts` has a name, so that it resolves without a network.
+#[must_use]
+pub fn is_in_hosts_file(name: &str) -> bool {
+    let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+    let lines = hosts.lines().filter_map(|line| line.split('#').next());
+    let mut names = lines.flat_map(|line| line.split_whitespace().skip(1));
+    names.any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// On a thread of its own. smol's pool would try without a pause where the system
+/// refuses one, past every patience, and keep for good to as few as it had.
+async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let (found, finds) = bounded(1);
+    let thread = std::thread::Builder::new().name("lookup".into());
+    thread.spawn(move || {
+        let addresses = match RESOLVER.get() {
+            Some(resolver) => resolver(&host, port),
+            None => (host, port).to_socket_addrs().map(Vec::from_iter),
+        };
+        // Whoever asked may have lost patience.
+        let _ = found.try_send(addresses);
+    })?;
+    finds.recv().await.map_err(io::Error::other)?
+}
+
+/// Whether packets to any name server have a way. Without one the C library
+/// waits for seconds all the same.
+fn reaches_names() -> bool {
+    let Ok(text) = std::fs::read_to_string("/etc/resolv.conf") else {
+        return true;
+    };
+    let named = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
+    let mut servers = text.lines().filter_map(named).peekable();
+    // Without any the one on this machine is asked.
+    servers.peek().is_none() || servers.any(has_way)
+}
+
+fn has_way(to: IpAddr) -> bool {
+    let from: SocketAddr = match to {
+        IpAddr::V4(_) => ([0; 4], 0).into(),
+        IpAddr::V6(_) => ([0; 16], 0).into(),
+    };
+    // Nothing is sent: the kernel only looks for a route.
+    UdpSocket::bind(from).is_ok_and(|socket| socket.connect((to, DNS_PORT)).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::net::{AddressFamily, SocketType, bind, getsockname, listen, socket};
+    use smol::block_on;
+
+    #[test]
+    fn a_name_is_looked_up() {
+        let found = block_on(look_up("localhost", 80)).unwrap();
+        assert!(!found.is_empty());
+        assert!(
+            found
+                .iter()
+                .all(|at| at.ip().is_loopback() && at.port() == 80)
+        );
+    }
+
+    #[test]
+    fn families_alternate_after_the_last_good_address() {
+        let [a, b, c, d] = ["[fd00::1]:1", "[fd00::2]:1", "10.0.0.1:1", "10.0.0.2:1"]
+            .map(|text| text.parse().unwrap());
+        assert_eq!(in_order(vec![a, b, c, d], None), [a, c, b, d]);
+        assert_eq!(in_order(vec![a, b, c, d], Some(d)), [d, a, c, b]);
+    }
+
+    #[test]
+    fn an_address_that_drops_packets_does_not_hold_up_the_next() {
+        // With a full accept queue, the kernel drops further SYNs.
+        let full = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        bind(&full, &SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        listen(&full, 0).unwrap();
+        let silent = SocketAddr::try_from(getsockname(&full).unwrap()).unwrap();
+        let _queued = std::net::TcpStream::connect(silent).unwrap();
+        let good = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let good = good.local_addr().map(|address| (address, good)).unwrap();
+        let stream = block_on(race(vec![silent, silent, good.0])).unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), good.0);
+    }
+}
