@@ -7,6 +7,7 @@
 use crate::mdns;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
+use skep_images::registry::is_in_hosts_file;
 use smol::Timer;
 use smol::future::FutureExt as _;
 use smol::net::UdpSocket;
@@ -50,13 +51,6 @@ pub(crate) fn host(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 fn is_mdns_name(name: &str) -> bool {
     let labels = name.trim_end_matches('.').split_once('.');
     labels.is_some_and(|(first, rest)| !first.is_empty() && rest.eq_ignore_ascii_case("local"))
-}
-
-fn is_in_hosts_file(name: &str) -> bool {
-    let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let lines = hosts.lines().filter_map(|line| line.split('#').next());
-    let mut names = lines.flat_map(|line| line.split_whitespace().skip(1));
-    names.any(|known| known.eq_ignore_ascii_case(name))
 }
 
 async fn query(name: &str) -> io::Result<Vec<IpAddr>> {

@@ -67,7 +67,7 @@ fn main() -> ExitCode {
     match role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
         Role::Shim => shim::main(&args),
-        Role::Client => cli::main(args),
+        Role::Client => cli::main(args, <daemon::Flags as clap::CommandFactory>::command),
     }
 }
 

@@ -17,6 +17,7 @@ mod exec;
 mod filters;
 mod gone;
 mod hijack;
+mod ignored;
 mod images;
 mod networks;
 mod overlay;

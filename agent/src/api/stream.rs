@@ -8,6 +8,8 @@ use smol::stream::{Stream, StreamExt};
 
 /// The frame that carries a failure; the client stops at it.
 const SYSTEM_ERROR: u8 = 3;
+/// Longest line that service logs keep in one frame, in bytes. Readers take 1 MiB.
+const JOINED_BYTES_MAX: usize = 512 << 10;
 /// The version that names the framing in the content type.
 const MULTIPLEXED_SINCE: u16 = 42;
 
@@ -56,6 +58,8 @@ pub(super) struct LogStyle {
     pub(super) tty: bool,
     pub(super) timestamps: bool,
     pub(super) details: bool,
+    /// Each piece of a long line has the prefix, since the reader parses frame by frame.
+    pub(super) prefixes_pieces: bool,
 }
 
 /// One line: `[time ][details ]text`.
@@ -87,13 +91,56 @@ fn details(details: &Labels) -> String {
     pairs.join(",")
 }
 
+/// Joins the pieces of each long line, up to [`JOINED_BYTES_MAX`].
+pub(super) fn whole_lines<S>(pieces: S) -> impl Stream<Item = Result<LogLine, Error>> + Send
+where
+    S: Stream<Item = Result<LogLine, Error>> + Send + 'static,
+{
+    let mut begun: [Option<LogLine>; 2] = [None, None];
+    let with_end = pieces.map(Some).chain(smol::stream::once(None));
+    with_end.flat_map(move |piece| {
+        let ready: Vec<_> = match piece {
+            None => std::mem::take(&mut begun)
+                .into_iter()
+                .flatten()
+                .map(Ok)
+                .collect(),
+            Some(Err(error)) => vec![Err(error)],
+            Some(Ok(piece)) => {
+                let slot = &mut begun[usize::from(piece.stream == StdStream::Stderr)];
+                match slot {
+                    Some(line) => line.bytes.extend(piece.bytes),
+                    None => *slot = Some(piece),
+                }
+                let is_ready = |line: &mut LogLine| {
+                    line.bytes.ends_with(b"\n") || line.bytes.len() >= JOINED_BYTES_MAX
+                };
+                slot.take_if(is_ready).into_iter().map(Ok).collect()
+            }
+        };
+        smol::stream::iter(ready)
+    })
+}
+
 /// Log lines as an answer.
 pub(super) fn log_reply<S>(lines: S, style: LogStyle, version: u16) -> Reply
 where
     S: Stream<Item = Result<LogLine, Error>> + Send + 'static,
 {
+    // For stdout and stderr: the last piece did not end its line.
+    let mut continues = [false; 2];
     let pieces = lines.map(move |line| match line {
-        Ok(line) => Ok(log_line(&line, style)),
+        Ok(line) => {
+            let continues = &mut continues[usize::from(line.stream == StdStream::Stderr)];
+            let is_inside = std::mem::replace(continues, !line.bytes.ends_with(b"\n"));
+            let has_prefix = !is_inside || style.prefixes_pieces;
+            let style = LogStyle {
+                timestamps: style.timestamps && has_prefix,
+                details: style.details && has_prefix,
+                ..style
+            };
+            Ok(log_line(&line, style))
+        }
         Err(error) if style.tty => Ok(format!("Error grabbing logs: {error}\n").into_bytes()),
         Err(error) => Ok(error_frame(&error)),
     });
@@ -133,6 +180,7 @@ mod tests {
             tty: true,
             timestamps: true,
             details: true,
+            prefixes_pieces: false,
         };
         assert_eq!(
             String::from_utf8(log_line(&line, tty)).unwrap(),

@@ -122,7 +122,9 @@ fn registries_json(registries: &Registries) -> Value {
     }
     let own = ["::1/128", "127.0.0.0/8"].into_iter();
     let blocks: Vec<&str> = own.chain(blocks.into_iter().map(String::as_str)).collect();
-    json!({"RegistryConfig": {
+    let proxies = registries.proxies().masked();
+    json!({"HttpProxy": proxies.http, "HttpsProxy": proxies.https, "NoProxy": proxies.except,
+      "RegistryConfig": {
         "InsecureRegistryCIDRs": blocks,
         "IndexConfigs": known,
         "Mirrors": (!mirrors.is_empty()).then_some(mirrors),
@@ -163,9 +165,9 @@ fn info_json(facts: &NodeFacts, counts: &Counts) -> Value {
         ],
         "Plugins": {
             "Volume": ["local"],
-            "Network": ["bridge", "host", "null", "overlay"],
+            "Network": crate::backend::NETWORK_DRIVERS,
             "Authorization": null,
-            "Log": ["journald", "json-file", "local", "none", "syslog"],
+            "Log": crate::backend::LOG_DRIVERS,
         },
         "Debug": log::max_level() >= log::LevelFilter::Debug,
         "NFd": std::fs::read_dir("/proc/self/fd").map_or(-1, |fds| fds.count() as i64),
@@ -176,9 +178,6 @@ fn info_json(facts: &NodeFacts, counts: &Counts) -> Value {
         "CgroupDriver": "cgroupfs",
         "IndexServerAddress": "https://index.docker.io/v1/",
         "GenericResources": null,
-        "HttpProxy": "",
-        "HttpsProxy": "",
-        "NoProxy": "",
         "ExperimentalBuild": false,
         "ServerVersion": VERSION,
         "Runtimes": {"runc": {"path": "skep shim"}},

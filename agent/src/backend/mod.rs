@@ -9,6 +9,8 @@
 //! nothing is read from a container faster than its reader takes it.
 
 mod container;
+mod drivers;
+pub(crate) mod endpoint_options;
 mod event;
 mod exec;
 mod network;
@@ -20,6 +22,7 @@ mod unlock;
 mod volume;
 
 pub(crate) use container::*;
+pub(crate) use drivers::{LOG_DRIVERS, NETWORK_DRIVERS, unknown_log_driver};
 pub(crate) use event::*;
 pub(crate) use exec::*;
 pub(crate) use network::*;

@@ -9,7 +9,6 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use skep_images::registry::Login;
 use skep_images::{DEFAULT_DOMAIN, Reference};
-use std::env;
 use std::fs::{self, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -32,9 +31,7 @@ pub(super) struct Config {
 impl Config {
     /// Reads it; what is not there is empty.
     pub(super) fn open() -> Outcome<Self> {
-        let folder = env::var_os("DOCKER_CONFIG").filter(|folder| !folder.is_empty());
-        let home = || PathBuf::from(env::var_os("HOME").unwrap_or_default()).join(".docker");
-        let path = folder.map_or_else(home, PathBuf::from).join("config.json");
+        let path = super::context::config_directory().join("config.json");
         let value = match path.exists() {
             false => Value::Map(Vec::new()),
             true => {

@@ -181,7 +181,14 @@ fn explain(error: &clap::Error, table: &[Flag], words: &[String]) -> Wrong {
     };
     if error.kind() == ErrorKind::UnknownArgument {
         if named.starts_with("--") {
-            return Wrong::unknown(&named);
+            let word = named
+                .trim_start_matches('-')
+                .split('=')
+                .next()
+                .unwrap_or_default();
+            let hint = super::help::suggestion(word, "--", table.iter().map(|flag| flag.long));
+            let text = format!("{}\n{hint}", Wrong::unknown(&named).0);
+            return Wrong(text.trim_end().to_owned());
         }
         let letter = named.chars().nth(1).unwrap_or('-');
         let cluster = words

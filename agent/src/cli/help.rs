@@ -10,13 +10,13 @@ pub(super) const GLOBAL_FLAGS: &str = "\
 H host list The node to talk to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default $SKEP_HOST, $DOCKER_HOST, unix:///run/skep/skep.sock)
 D debug bool Accepted, without effect
 l log-level string Accepted, without effect
-c context string Accepted, without effect
-. config string Accepted, without effect
-. tls bool The same as --tlsverify: who answers is always verified
-. tlsverify bool Speak TLS with a tcp:// host (default $DOCKER_TLS_VERIFY)
-. tlscacert string The authority to believe, PEM (default ca.pem in $DOCKER_CERT_PATH)
-. tlscert string The certificate to show, PEM (default cert.pem there)
-. tlskey string Its key, PEM (default key.pem there)
+c context string The Docker context to use (default $DOCKER_CONTEXT, or the one of docker context use)
+. config string Directory of the client's configuration (default $DOCKER_CONFIG, ~/.docker)
+. tls bool Same as --tlsverify: the server is always verified
+. tlsverify bool Use TLS with a tcp:// host (default $DOCKER_TLS_VERIFY)
+. tlscacert string The CA certificate to trust, PEM (default ca.pem in $DOCKER_CERT_PATH)
+. tlscert string The client certificate, PEM (default cert.pem there)
+. tlskey string The client's private key, PEM (default key.pem there)
 v version bool Print the client's version";
 
 /// Commands a newcomer looks for first.
@@ -47,6 +47,22 @@ pub(super) fn arity_error(program: &str, path: &str, operands: &str, complaint: 
     Exit::failure(format!(
         "{program}: '{name}' {complaint}\n\nUsage:  {usage}\n\n{verb} '{name} --help' for more information"
     ))
+}
+
+/// Returns a line that suggests the most similar of `known`, or nothing.
+pub(super) fn suggestion<'a>(
+    word: &str,
+    prefix: &str,
+    known: impl Iterator<Item = &'a str>,
+) -> String {
+    let distance = |name: &str| match word.len() > 2 && name.starts_with(word) {
+        true => 1,
+        false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
+    };
+    let nearest = known.map(|name| (distance(name), name.len(), name)).min();
+    let near = nearest.filter(|(distance, ..)| *distance <= (word.len() / 3).clamp(1, 2));
+    near.map(|(.., name)| format!("Did you mean '{prefix}{name}'?\n"))
+        .unwrap_or_default()
 }
 
 fn join(program: &str, path: &str) -> String {
@@ -97,11 +113,16 @@ fn command_text(program: &str, path: &str, command: &Command) -> String {
             .collect();
         text += &format!("\nAliases:\n  {}\n", names.join(", "));
     }
-    text + &options_text(&flags::table(command.flags), "Options")
+    text += &options_text(&flags::table(command.flags), "Options");
+    for (title, body) in super::examples::sections(command) {
+        text += &format!("\n{title}:\n");
+        text.extend(body.lines().map(|line| format!("  {line}\n")));
+    }
+    text
 }
 
 /// Docker's name of a kind of value.
-fn shown_kind(kind: &str) -> &str {
+pub(super) fn shown_kind(kind: &str) -> &str {
     match kind {
         "env" | "label" | "host" | "address" | "resource" | "stream" | "rule" | "weight"
         | "rate" | "count" => "list",

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use super::context;
 use super::exit::{self, Exit};
 use super::flags::Flags;
 use crate::tls::{self, Files};
@@ -35,17 +36,43 @@ pub(super) enum Host {
 }
 
 impl Host {
-    /// `-H`, then `SKEP_HOST`, then `DOCKER_HOST`, then the default socket.
+    /// In Docker's order: `--context`, `-H`, `SKEP_HOST`, `DOCKER_HOST`,
+    /// `DOCKER_CONTEXT`, the current context, the default socket.
     pub(super) fn choose(top: &Flags) -> Result<Self, Exit> {
         let flag = top.list("host");
         if flag.len() > 1 {
             return Err(Exit::failure("Specify only one -H"));
+        }
+        let asked = top.get("context").filter(|name| !name.is_empty());
+        if asked.is_some() && !flag.is_empty() {
+            return Err(Exit::failure(
+                "conflicting options: cannot specify both --host and --context",
+            ));
         }
         let named = flag
             .first()
             .cloned()
             .or_else(|| variable("SKEP_HOST"))
             .or_else(|| variable("DOCKER_HOST"));
+        let context = match (asked, &named, variable("DOCKER_CONTEXT")) {
+            (Some(asked), ..) => Some(asked.to_owned()),
+            (None, None, by_variable) => by_variable.or_else(context::current),
+            (None, Some(host), Some(ignored)) if ignored != "default" => {
+                exit::warn(&format!(
+                    "WARNING: DOCKER_CONTEXT={ignored} is ignored, because the host {host} is named"
+                ));
+                None
+            }
+            (None, Some(_), _) => None,
+        };
+        if let Some((host, files)) = context
+            .as_deref()
+            .map(context::endpoint)
+            .transpose()?
+            .flatten()
+        {
+            return Self::parse(&host, files).map_err(Exit::failure);
+        }
         let named = named.as_deref().unwrap_or(DEFAULT_HOST);
         Self::parse(named, tls_files(top)).map_err(Exit::failure)
     }
@@ -176,9 +203,7 @@ fn tls_files(top: &Flags) -> Option<Files> {
     if !by_flag && by_variable().is_none() {
         return None;
     }
-    let own = || variable("HOME").map(|home| format!("{home}/.docker"));
-    let folder = variable("DOCKER_CERT_PATH").or_else(|| variable("DOCKER_CONFIG"));
-    let folder = PathBuf::from(folder.or_else(own).unwrap_or_default());
+    let folder = variable("DOCKER_CERT_PATH").map_or_else(context::config_directory, PathBuf::from);
     let file = |flag: &str, name: &str| match top.str(flag) {
         "" => folder.join(name),
         path => PathBuf::from(path),

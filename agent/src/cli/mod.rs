@@ -11,9 +11,12 @@
 mod ask;
 mod bundle;
 mod command;
+mod completion;
 mod container;
+mod context;
 mod convert;
 mod credentials;
+mod examples;
 mod exit;
 mod files;
 mod filters;
@@ -26,6 +29,7 @@ mod image;
 mod inspect;
 mod literal;
 mod login;
+mod man;
 mod network;
 mod node;
 mod progress;
@@ -59,7 +63,9 @@ use vocabulary::Group;
 
 /// Runs the client with the process's arguments, the program name first.
 /// Must be called before any thread exists: attaching masks signals.
-pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
+/// `agent` describes the flags of `skep agent`, for completion and man pages.
+pub(crate) fn main(args: Vec<OsString>, agent: fn() -> clap::Command) -> ExitCode {
+    let _ = vocabulary::AGENT.set(agent);
     let mut words = args.into_iter().map(|a| a.to_string_lossy().into_owned());
     let program = words
         .next()
@@ -76,6 +82,12 @@ fn program_name(path: &str) -> String {
 }
 
 fn run(program: &str, words: &[String]) -> Outcome {
+    if let Some((_, line)) = words
+        .split_first()
+        .filter(|(first, _)| *first == completion::QUERY)
+    {
+        return completion::answer(program, line);
+    }
     let top = flags::parse(
         &flags::table(&[help::GLOBAL_FLAGS]),
         words,
@@ -83,6 +95,7 @@ fn run(program: &str, words: &[String]) -> Outcome {
         convert::check,
     )
     .map_err(|wrong| help::flag_error(program, "", "[OPTIONS] COMMAND [ARG...]", wrong))?;
+    context::use_config_flag(&top.flags);
     let rest = &top.operands;
     if top.flags.bool("version") {
         return system::short_version(program);
@@ -142,11 +155,22 @@ fn start(
     (command.run)(&invocation).map_err(|exit| with_way_out(program, exit))
 }
 
-/// Docker's words for an agent that does not answer name no way out.
+/// Adapts Docker's messages, which the API keeps, to a node that may lack `docker`.
 fn with_way_out(program: &str, mut exit: Exit) -> Exit {
-    let is_alone = exit.message.contains("Cannot connect to the Docker daemon");
-    if is_alone && program != "docker" {
-        exit.message += "\n`skep agent` is that daemon; `skep doctor` finds what keeps it";
+    if program == "docker" {
+        return exit;
+    }
+    for command in ["swarm", "node", "info", "login"] {
+        for quote in ['"', '\''] {
+            let (theirs, ours) = (
+                format!("{quote}docker {command}"),
+                format!("{quote}skep {command}"),
+            );
+            exit.message = exit.message.replace(&theirs, &ours);
+        }
+    }
+    if exit.message.contains("Cannot connect to the Docker daemon") {
+        exit.message += "\nStart it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
     }
     exit
 }
@@ -165,12 +189,24 @@ fn no_such_command(program: &str, words: &[String]) -> Outcome {
             Err(help::flag_error(program, name, "", wrong))
         }
         (Some(Group { name, .. }), Some(word)) => Err(Exit::failure(format!(
-            "{program}: unknown command: {program} {name} {word}\n\nUsage:  {program} {name}\n\nRun '{program} {name} --help' for more information"
+            "{program}: unknown command: {program} {name} {word}\n{}\nUsage:  {program} {name}\n\nRun '{program} {name} --help' for more information",
+            help::suggestion(
+                word,
+                &format!("{program} {name} "),
+                vocabulary::after(name).map(|(word, _)| word)
+            )
         ))),
         (None, _) => Err(Exit::failure(format!(
             "{program}: unknown command: {program} {}\n{}\nRun '{program} --help' for more information",
             words[0],
-            instead_of(&words[0])
+            match instead_of(&words[0]) {
+                "" => help::suggestion(
+                    &words[0],
+                    &format!("{program} "),
+                    vocabulary::after("").map(|(word, _)| word)
+                ),
+                hint => hint.to_owned(),
+            }
         ))),
     }
 }
@@ -182,7 +218,9 @@ fn instead_of(word: &str) -> &'static str {
             "Images are built elsewhere: `load` and `pull` bring them.\n"
         }
         "compose" => "`stack deploy` reads the same files.\n",
-        "context" => "`-H`, `SKEP_HOST` and `DOCKER_HOST` name the node.\n",
+        "context" => {
+            "`--context` uses the contexts that Docker's client made; `-H` names a node.\n"
+        }
         _ => "",
     }
 }

@@ -15,11 +15,11 @@ use super::{bundle, files};
 const SPEC_FLAGS: &str = "\
 # Swarm
 . cert-expiry duration How long node certificates hold (default 2160h0m0s)
-. dispatcher-heartbeat duration Above 5s, a third of the time that tasks wait for a silent node (default 5s)
+. dispatcher-heartbeat duration Above 5s, tasks of a silent node are replaced after three times this long (default 5s)
 . external-ca external-ca A certificate authority outside (protocol=cfssl,url=…)
 . max-snapshots uint Older Raft logs that each manager keeps, at most 9 (default 0)
 . snapshot-interval uint Log entries between Raft snapshots (default 10000)
-. task-history-limit int Finished tasks to remember a slot (default 5)
+. task-history-limit int Finished tasks to keep for each slot (default 5)
 . worker-access string What a worker's socket may do to the swarm: full, read or none (default full)";
 const NODE_FLAGS: &str = "\
 # Node

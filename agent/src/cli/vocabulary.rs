@@ -91,11 +91,30 @@ const TABLES: &[&[Command]] = &[
     stack::COMMANDS,
     bundle::COMMANDS,
     node::COMMANDS,
+    &[super::completion::COMMAND, super::man::COMMAND],
 ];
 
 /// Every command there is.
 pub(super) fn all() -> impl Iterator<Item = &'static Command> {
     TABLES.iter().flat_map(|table| table.iter())
+}
+
+/// Describes the flags of `skep agent`, which the client does not parse itself.
+pub(super) static AGENT: std::sync::OnceLock<fn() -> clap::Command> = std::sync::OnceLock::new();
+
+/// Lists the words that may follow a group's name, with their descriptions. An empty
+/// name stands for the program's.
+pub(super) fn after(group: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let names = all().flat_map(|command| command.names.iter().map(|name| (*name, command.about)));
+    let groups = GROUPS.iter().map(|group| (group.name, group.about));
+    let agent = [("agent", "Run this machine as a node")];
+    names
+        .chain(groups)
+        .chain(agent)
+        .filter_map(move |(name, about)| {
+            let (first, last) = name.rsplit_once(' ').unwrap_or(("", name));
+            (first == group).then_some((last, about))
+        })
 }
 
 /// The command the words name, and how many of them name it.

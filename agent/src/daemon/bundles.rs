@@ -168,7 +168,12 @@ fn bundles(folder: &Path) -> Vec<Found> {
         let path = entry.path();
         // Of the entry itself: a link on a foreign stick leads into this machine.
         let about = entry.metadata().ok()?;
-        let is_one = about.is_file() && path.extension().is_some_and(|ending| ending == ENDING);
+        // macOS writes `._NAME` beside each file, and FAT may hold a name in upper case.
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        let has_ending = path
+            .extension()
+            .is_some_and(|ending| ending.eq_ignore_ascii_case(ENDING));
+        let is_one = about.is_file() && has_ending && !is_hidden;
         is_one.then(|| Found {
             version: (about.len(), about.modified().ok()),
             path,

@@ -78,18 +78,12 @@ pub(super) fn describe(facts: &NodeFacts) -> NodeDescription {
         engine: EngineDescription {
             engine_version: crate::VERSION.into(),
             labels: facts.labels.clone(),
-            plugins: vec![
-                plugin("Log", "journald"),
-                plugin("Log", "json-file"),
-                plugin("Log", "local"),
-                plugin("Log", "none"),
-                plugin("Log", "syslog"),
-                plugin("Network", "bridge"),
-                plugin("Network", "host"),
-                plugin("Network", "null"),
-                plugin("Network", "overlay"),
-                plugin("Volume", "local"),
-            ],
+            plugins: (crate::backend::LOG_DRIVERS
+                .map(|name| plugin("Log", name))
+                .into_iter())
+            .chain(crate::backend::NETWORK_DRIVERS.map(|name| plugin("Network", name)))
+            .chain([plugin("Volume", "local")])
+            .collect(),
         },
         ..NodeDescription::default()
     }

@@ -85,14 +85,18 @@ pub(crate) struct Flags {
     /// plain HTTP; repeatable
     #[arg(long = "insecure-registry", value_name = "HOST")]
     pub(crate) insecure_registries: Vec<String>,
-    /// Remove unused images that came for tasks or in bundles, once more of the card
-    /// than this is in use
+    /// Remove unused images that came for tasks or in bundles, when disk usage
+    /// exceeds this
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) image_gc_high_threshold: u8,
     /// Keep every file once that several images have, not only what packages install;
     /// containers see such files as hard links. Not needed on Btrfs and XFS
     #[arg(long)]
     pub(crate) image_share_all: bool,
+    /// Also write json-file logs as Docker's JSON lines, at each container's LogPath,
+    /// for shippers such as Filebeat
+    #[arg(long)]
+    pub(crate) json_logs: bool,
     /// error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     pub(crate) log_level: log::LevelFilter,

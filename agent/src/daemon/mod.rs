@@ -42,7 +42,7 @@ use keeper::{Keeper, Logs};
 use node::{Node, Parts};
 use skep_control::engine::{self, Config, Engine, Input, KeySource, Recovered};
 use skep_control::journal::Journal;
-use skep_images::registry::Registries;
+use skep_images::registry::{Proxies, Registries};
 use smol::channel::{Receiver, Sender};
 use smol::stream::StreamExt as _;
 use spine::{Loop, Message, Spine};
@@ -265,6 +265,7 @@ async fn keep_little_code() {
 /// The image store, and how it reaches registries.
 async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
     let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
+    let registries = registries.with_proxies(Proxies::from_environment());
     let data_dir = flags.data_dir.clone();
     let images = crate::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
     images.reach(registries);
@@ -305,6 +306,7 @@ async fn open_executor(
         data_dir: flags.data_dir.clone(),
         run_dir: flags.run_dir.clone(),
         cgroup_parent: flags.cgroup_parent.clone(),
+        json_logs: flags.json_logs,
     };
     Executor::new(
         settings,

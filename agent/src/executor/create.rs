@@ -113,6 +113,7 @@ impl Executor {
         let container = crate::threads::unblock(move || {
             executor.note_image(&image.id, &record.create.config.labels);
             record.mounts = executor.make_mounts(record.id.as_str(), &record.create)?;
+            executor.apply_volume_options(&record)?;
             record.files = executor.0.files.place(record.id.as_str(), files)?;
             executor.populate(&record.mounts, &layers)?;
             executor.persist(&folder, &record, &layers)?;

@@ -10,6 +10,11 @@ use smol::channel::{Receiver, Sender, bounded};
 use smol::stream::{self, StreamExt};
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+/// How long a resize waits for its exec to start, as in dockerd, and how often it checks.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const START_POLL: Duration = Duration::from_millis(5);
 
 /// Sessions remembered: health probes and scripts make many, and their exit
 /// codes are asked for soon or never. Some 300 bytes each.
@@ -74,6 +79,12 @@ impl Executor {
         container.life().state.check_exec(container.id.as_str())?;
         if config.command.first().is_none_or(String::is_empty) {
             return Err(Error::invalid("No exec command specified"));
+        }
+        if !config.working_dir.is_empty() && !config.working_dir.starts_with('/') {
+            let directory = &config.working_dir;
+            return Err(Error::invalid(format!(
+                "Cwd must be an absolute path, not {directory:?}"
+            )));
         }
         let id = super::random_id()?;
         let line = config.command.join(" ");
@@ -180,13 +191,17 @@ impl Executor {
     }
 
     pub(crate) async fn exec_resize(&self, exec: &str, size: TerminalSize) -> Result<()> {
-        let of = {
-            let mut execs = self.execs();
-            let session = execs.get(exec)?;
-            if !session.exec.running {
+        // Clients resize as soon as the start's connection is upgraded.
+        let deadline = Instant::now() + START_TIMEOUT;
+        let of = loop {
+            let found = self.exec(exec)?;
+            if found.running {
+                break found.container;
+            }
+            if found.exit_code.is_some() || Instant::now() > deadline {
                 return Err(Error::conflict(format!("exec {exec} is not running")));
             }
-            session.exec.container.clone()
+            smol::Timer::after(START_POLL).await;
         };
         let shim = self.find(of.as_str())?.life().shim.clone();
         let shim = shim.ok_or_else(|| Error::conflict(format!("container {of} is not running")))?;

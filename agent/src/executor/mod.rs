@@ -100,6 +100,8 @@ pub(crate) struct Settings {
     pub(crate) run_dir: PathBuf,
     /// Without slashes at its ends.
     pub(crate) cgroup_parent: String,
+    /// `json-file` logs are also written in Docker's format.
+    pub(crate) json_logs: bool,
 }
 
 /// A node's containers; clones share them.

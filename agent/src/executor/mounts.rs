@@ -310,7 +310,10 @@ fn own_place(asked: &str, settings: &Settings) -> Option<String> {
         "/var/run/docker.sock" | "/run/docker.sock" => settings.run_dir.join("skep.sock"),
         _ => {
             let below = Path::new(asked).strip_prefix("/var/lib/docker").ok()?;
-            settings.data_dir.join(below)
+            match below.strip_prefix("containers") {
+                Ok(below) => settings.data_dir.join("tasks").join(below),
+                Err(_) => settings.data_dir.join(below),
+            }
         }
     };
     Some(clean(&own.to_string_lossy()))
@@ -510,6 +513,7 @@ mod tests {
     #[test]
     fn tools_find_the_node_where_they_look_for_docker() {
         let settings = Settings {
+            json_logs: false,
             data_dir: "/data".into(),
             run_dir: "/run/skep".into(),
             cgroup_parent: String::new(),

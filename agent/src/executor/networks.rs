@@ -38,6 +38,23 @@ impl Executor {
         Ok(())
     }
 
+    /// Tells the network which fixed addresses exist, also those of stopped containers.
+    pub(super) async fn reserve_addresses(&self) {
+        let mut fixed = Vec::new();
+        for container in self.all() {
+            let life = container.life();
+            let endpoints = life.record.create.networking.endpoints_config.iter();
+            let with_address = endpoints.filter(|(_, settings)| settings.ipam_config.is_some());
+            // The leader allocates the addresses of tasks.
+            fixed.extend(
+                with_address
+                    .filter(|_| life.record.task.is_none())
+                    .map(|(a, b)| (a.clone(), b.clone())),
+            );
+        }
+        self.0.network.reserve(fixed).await;
+    }
+
     pub(crate) async fn network_connect(
         &self,
         network: &str,
@@ -78,6 +95,7 @@ impl Executor {
         }
         let sandbox = match runs {
             true => {
+                self.reserve_addresses().await;
                 let network = &self.0.network;
                 let joined = network.connect(id.as_str(), container.id.as_str(), wish);
                 Some(joined.await?)

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 const PULLS_AT_ONCE: usize = 3;
 /// So long nobody waits again for a registry that did not answer.
 const SILENCE: Duration = Duration::from_secs(10);
+/// Longest `Retry-After` that tasks obey: the window of Docker Hub's pull allowance.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
 /// Between two looks at how full the card is.
 const TIDY_EVERY: Duration = Duration::from_secs(300);
 
@@ -29,15 +31,21 @@ const TIDY_EVERY: Duration = Duration::from_secs(300);
 pub(super) struct Pulls {
     places: Semaphore,
     silent: Mutex<BTreeMap<String, (Instant, Error)>>,
+    /// Until when a registry asked an account to wait, and its refusal.
+    throttled: Mutex<BTreeMap<Account, (Instant, Error)>>,
     /// Services whose images they are, each as often as there is one.
     services: Mutex<Vec<String>>,
 }
+
+/// A registry and a user name, which is empty for anonymous pulls.
+type Account = (String, String);
 
 impl Default for Pulls {
     fn default() -> Self {
         Self {
             places: Semaphore::new(PULLS_AT_ONCE),
             silent: Mutex::default(),
+            throttled: Mutex::default(),
             services: Mutex::default(),
         }
     }
@@ -76,6 +84,15 @@ impl Pulls {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         silent.retain(|_, (since, _)| since.elapsed() < SILENCE);
         silent.get(registry).map(|(_, why)| why.clone())
+    }
+
+    fn throttled(&self) -> MutexGuard<'_, BTreeMap<Account, (Instant, Error)>> {
+        let mut all = self
+            .throttled
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, (until, _)| Instant::now() < *until);
+        all
     }
 
     fn note(&self, registry: String, why: &Error) {
@@ -149,6 +166,11 @@ impl Executor {
     ) -> Result<()> {
         let service = labels.get(SERVICE_ID_LABEL).cloned().unwrap_or_default();
         let login = self.login(&service, registry).await;
+        let user = login.as_ref().map(|login| login.username.clone());
+        let account = (registry.to_owned(), user.unwrap_or_default());
+        if let Some((_, refusal)) = self.0.pulls.throttled().get(&account) {
+            return Err(refusal.clone());
+        }
         // It may have no container here at the moment, and go back all the same.
         let _comes = Comes::new(self, service);
         log::info!("image {name}: asking its registry");
@@ -162,7 +184,19 @@ impl Executor {
                 false => Ok(()),
             };
             let platform = Platform::host();
-            let pulled = images.pull(&asked, Some(&platform), login.as_ref(), is_wanted)?;
+            let pulled = images.try_pull(&asked, Some(&platform), login.as_ref(), is_wanted);
+            let pulled = pulled.map_err(|failure| {
+                let error = Error::from(failure.error);
+                if let Some(wait) = failure.retry_after {
+                    let until = Instant::now() + wait.min(RETRY_AFTER_MAX);
+                    executor
+                        .0
+                        .pulls
+                        .throttled()
+                        .insert(account, (until, error.clone()));
+                }
+                error
+            })?;
             if !pulled.was_brought {
                 images.came_from_registry(&pulled.target, &asked.parse()?)?;
             }

@@ -200,6 +200,19 @@ pub(super) fn make_places(layer: &Path) -> Result<()> {
             std::fs::File::create(&path).map_err(|e| failed(&path, &e))?;
         }
     }
+    // Docker's init layer has these too. A full disk must not keep an upgraded
+    // agent from starting for their sake.
+    let mut marker = std::fs::File::options();
+    std::os::unix::fs::OpenOptionsExt::mode(marker.write(true).create_new(true), 0o755);
+    let made = [
+        marker.open(layer.join(".dockerenv")).map(drop),
+        std::os::unix::fs::symlink("/proc/mounts", layer.join("etc/mtab")),
+    ];
+    for error in made.into_iter().filter_map(std::io::Result::err) {
+        if error.kind() != std::io::ErrorKind::AlreadyExists {
+            log::warn!("containers lack /.dockerenv or /etc/mtab: {error}");
+        }
+    }
     Ok(())
 }
 

@@ -125,7 +125,7 @@ impl Executor {
             resolv_conf: text(run.join("resolv.conf")),
             hostname: text(run.join("hostname")),
             hosts: text(run.join("hosts")),
-            log: text(container.folder.join("log")),
+            log: self.json_log(&life.record).map(text).unwrap_or_default(),
             overlay: overlay.map(|(key, value)| (key.to_owned(), value)).into(),
         }
     }

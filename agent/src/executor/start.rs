@@ -41,13 +41,14 @@ impl Executor {
         let (executor, of) = (self.clone(), container.life().record.clone());
         let is_new = by == By::User && container.life().state.status == Status::Created;
         let log = crate::threads::unblock(move || {
+            executor.apply_volume_options(&of)?;
             executor.check_volume_devices(&of, is_new)?;
             executor.prepare_sources(&of, is_new)?;
             let volumes = of.mounts.iter().filter(|mount| mount.kind == "volume");
             for mount in volumes {
                 executor.0.volumes.mount(&mount.name)?;
             }
-            logging::open(&of)
+            logging::open(&of, executor.json_log(&of))
         })
         .await;
         // What the run before held must be given back first; and the end of
@@ -83,6 +84,7 @@ impl Executor {
         crate::threads::unblock(move || executor.prepare_files(&of)).await?;
         let files_at = begun.elapsed();
         let wish = wish(&record);
+        self.reserve_addresses().await;
         let sandbox = self.0.network.attach(wish.clone()).await?;
         let network_at = begun.elapsed();
         let (executor, of) = (self.clone(), container.clone());
@@ -170,7 +172,9 @@ impl Executor {
             ),
         ] {
             let source = folder.join(name);
-            std::fs::write(&source, text).map_err(|e| disk::failure("write", &source, &e))?;
+            if name == "hostname" || !self.share_network_file(record, name) {
+                std::fs::write(&source, text).map_err(|e| disk::failure("write", &source, &e))?;
+            }
             if !record
                 .mounts
                 .iter()
@@ -190,6 +194,29 @@ impl Executor {
         };
         disk::write_record(&folder.join("live"), &live, Durability::Cached)?;
         Ok(files)
+    }
+
+    /// Makes containers with one network namespace share a file of `/etc`, by a hard
+    /// link: a VPN client's `resolv.conf` must hold for those that use its network.
+    /// Returns true if the file is another container's to write.
+    fn share_network_file(&self, record: &Record, name: &str) -> bool {
+        let own = self.run_folder(record.id.as_str()).join(name);
+        let link =
+            |other: &str| std::fs::hard_link(self.run_folder(other).join(name), &own).is_ok();
+        if let Some(owner) = record.create.host.network_mode.strip_prefix("container:") {
+            return link(owner);
+        }
+        // After a restart, the owner takes its file back from a container that ran on.
+        let mode = format!("container:{}", record.id);
+        let mut others = self.all().into_iter();
+        let borrower = others.find(|other| {
+            let life = other.life();
+            life.state.is_running() && life.record.create.host.network_mode == mode
+        });
+        if let Some(borrower) = borrower {
+            link(borrower.id.as_str());
+        }
+        false
     }
 
     /// All that the shim needs. Blocks: it looks into volumes, and a profile may
@@ -371,10 +398,18 @@ impl Executor {
             0 => NODE_FAILURE,
             code => code,
         };
-        container
-            .life()
-            .state
-            .failed(i64::from(code), &failure.message);
+        {
+            let mut life = container.life();
+            life.state.failed(i64::from(code), &failure.message);
+            life.state.restart_count += u64::from(by == By::Policy);
+            let policy = &life.record.create.host.restart_policy;
+            if by == By::Policy
+                && life.state.status == Status::Exited
+                && life.state.will_restart(policy)
+            {
+                life.state.status = Status::Restarting;
+            }
+        }
         // Whoever attached learns of the failure from the start's answer.
         container.life().waiting.clear();
         // A shim that was killed at it may have started the program already.

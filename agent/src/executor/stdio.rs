@@ -129,6 +129,14 @@ impl Executor {
         Ok(Box::pin(lines))
     }
 
+    /// Where a container's log is written as JSON lines, if it is.
+    pub(super) fn json_log(&self, record: &super::record::Record) -> Option<std::path::PathBuf> {
+        let kind = record.create.host.log_config.kind.as_str();
+        let is_wanted = self.0.settings.json_logs && matches!(kind, "" | "json-file");
+        let id = record.id.as_str();
+        is_wanted.then(|| self.folder(id).join(format!("{id}-json.log")))
+    }
+
     /// Packs log files that are full, where that is wanted, for as long as the
     /// agent runs. One at a time: each takes a core for a moment.
     pub(crate) async fn pack_logs(self) {

@@ -1,12 +1,39 @@
 //! Named volumes as the API sees them. The volumes block on the disk, so all
 //! that writes goes to the blocking pool.
 
+use super::record::Record;
 use super::{Executor, now, random_id};
 use crate::backend::{self, VolumeCreate};
 use crate::error::{Error, Kind, Result};
 use crate::volumes;
+use skep_control::model::Labels;
+
+/// The driver options that a container asks for, by volume name.
+fn asked_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
+    record.create.host.mounts.iter().filter_map(|mount| {
+        let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
+        let is_asked = !mount.source.is_empty() && !driver.options.is_empty();
+        is_asked.then_some((&mount.source, &driver.options))
+    })
+}
 
 impl Executor {
+    /// Gives a task's volumes the driver options of its spec. Running containers keep
+    /// the mount that they started with. Blocks.
+    pub(super) fn apply_volume_options(&self, record: &Record) -> Result<()> {
+        let volumes = &self.0.volumes;
+        for (name, options) in asked_options(record).filter(|_| record.task.is_some()) {
+            let is_starting = |user: &String| {
+                *user != record.id.as_str()
+                    && self.find(user).is_ok_and(|other| other.life().starts)
+            };
+            volumes.set_options(name, options, || {
+                volumes.users(name).iter().any(is_starting)
+            })?;
+        }
+        Ok(())
+    }
+
     pub(crate) async fn volume_list(&self, sizes: bool) -> Vec<backend::Volume> {
         let executor = self.clone();
         crate::threads::unblock(move || {

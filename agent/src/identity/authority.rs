@@ -82,13 +82,18 @@ impl Authority {
         if !certificate::is_authority(&der)? {
             return Err(Error::invalid("the certificate is not a CA's"));
         }
-        let issuer = match key_pem {
-            "" => None,
-            key_pem => Some(issuer(&der, key_pem)?),
+        let key = (!key_pem.is_empty())
+            .then(|| super::pkcs8::read(key_pem))
+            .transpose()?;
+        // Stored as PKCS #8, the only form that released managers read.
+        let key_pem = match &key {
+            Some(key) if KeyPair::from_pem(key_pem).is_err() => key.serialize_pem(),
+            _ => key_pem.to_owned(),
         };
+        let issuer = key.map(|key| issuer(&der, key)).transpose()?;
         Ok(Self {
             certificate_pem: certificate_pem.to_owned(),
-            key_pem: key_pem.to_owned(),
+            key_pem,
             der,
             issuer,
         })
@@ -202,9 +207,7 @@ impl Authority {
     }
 }
 
-fn issuer(der: &CertificateDer<'_>, key_pem: &str) -> Result<Issuer<'static, KeyPair>> {
-    let key = KeyPair::from_pem(key_pem)
-        .map_err(|e| Error::invalid(format!("the key of the cluster's CA: {e}")))?;
+fn issuer(der: &CertificateDer<'_>, key: KeyPair) -> Result<Issuer<'static, KeyPair>> {
     if certificate::public_key(der)? != key.subject_public_key_info() {
         return Err(Error::invalid(
             "certificate key mismatch: the key is not that of the CA's certificate",

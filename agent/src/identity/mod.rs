@@ -24,6 +24,7 @@ mod certificate;
 mod clock;
 mod external;
 mod key;
+mod pkcs8;
 mod token;
 mod vault;
 

@@ -18,6 +18,8 @@ impl FromStr for JoinToken {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // Pasted tokens come with line ends, spaces and byte order marks.
+        let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
         let parts: Vec<&str> = text.split('-').collect();
         let is_base36 = |part: &str, len| {
             let is_digit = |b: u8| b.is_ascii_digit() || b.is_ascii_lowercase();

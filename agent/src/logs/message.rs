@@ -17,6 +17,9 @@ pub(crate) enum Form {
     Syslog(Syslog),
     /// Fields that every message has: `NAME` and value.
     Journal(Vec<(String, String)>),
+    Gelf(super::Gelf),
+    /// Docker's JSON lines with these attributes. They go to a file, not to a server.
+    Json(skep_control::model::Labels),
 }
 
 /// Who speaks to syslog, and in which of its dialects.
@@ -64,20 +67,28 @@ pub(super) struct Piece {
     pub(super) is_last: bool,
 }
 
+impl Line<'_> {
+    pub(super) fn severity(&self) -> u8 {
+        SEVERITIES[usize::from(!self.stderr)]
+    }
+}
+
 impl Form {
-    /// The bytes to be sent; `None` for what syslog is not told, as by Docker.
-    pub(super) fn message(&self, line: &Line<'_>) -> Option<Vec<u8>> {
+    /// What to send for a line. As in Docker, only the journal gets empty lines.
+    pub(super) fn messages(&self, line: &Line<'_>) -> Vec<Vec<u8>> {
         match self {
-            Self::Syslog(_) if line.data.is_empty() => None,
-            Self::Syslog(syslog) => Some(syslog.message(line)),
-            Self::Journal(fields) => Some(journal(fields, line)),
+            Self::Journal(fields) => vec![journal(fields, line)],
+            _ if line.data.is_empty() => Vec::new(),
+            Self::Syslog(syslog) => vec![syslog.message(line)],
+            Self::Gelf(gelf) => gelf.messages(line),
+            Self::Json(_) => Vec::new(),
         }
     }
 }
 
 impl Syslog {
     fn message(&self, line: &Line<'_>) -> Vec<u8> {
-        let severity = SEVERITIES[usize::from(!line.stderr)];
+        let severity = line.severity();
         let priority = self.facility * 8 + severity;
         // A tag may come from a label. It must not end the message, or a field.
         let has_fields = matches!(self.dialect, Dialect::Rfc5424 | Dialect::Rfc5424Micro);
@@ -143,7 +154,7 @@ fn zone(offset: i32) -> String {
 fn journal(fields: &[(String, String)], line: &Line<'_>) -> Vec<u8> {
     let mut message = Vec::with_capacity(line.data.len() + 512);
     field(&mut message, "MESSAGE", line.data);
-    let severity = SEVERITIES[usize::from(!line.stderr)];
+    let severity = line.severity();
     let mut own = format!("PRIORITY={severity}\n");
     let time = WallTime(line.time);
     // Writing to a text never fails.
@@ -225,7 +236,7 @@ mod tests {
                 utc_offset,
                 is_counted: false,
             };
-            String::from_utf8(Form::Syslog(syslog).message(&line(b"hi")).unwrap()).unwrap()
+            String::from_utf8(Form::Syslog(syslog).messages(&line(b"hi")).pop().unwrap()).unwrap()
         };
         for (dialect, offset, wanted) in [
             (
@@ -281,7 +292,7 @@ mod tests {
             ordinal: 2,
             is_last: true,
         });
-        let message = form.message(&said).unwrap();
+        let message = form.messages(&said).pop().unwrap();
         let wanted = b"MESSAGE=hi\nPRIORITY=3\nSYSLOG_TIMESTAMP=2023-11-04T22:00:00.123456789Z\n\
             CONTAINER_LOG_ORDINAL=7\nCONTAINER_PARTIAL_ID=0000000000000006\n\
             CONTAINER_PARTIAL_ORDINAL=2\nCONTAINER_PARTIAL_LAST=true\nCONTAINER_NAME=web\n\

@@ -21,6 +21,8 @@
 
 mod connection;
 mod format;
+mod gelf;
+mod json_file;
 mod message;
 mod packed;
 mod reader;
@@ -28,6 +30,7 @@ mod remote;
 mod tail;
 mod writer;
 
+pub(crate) use gelf::{Gelf, GelfFraming};
 pub(crate) use message::{Dialect, Form, Syslog};
 pub(crate) use packed::pack;
 pub(crate) use reader::{Select, follow, read};
@@ -52,7 +55,7 @@ pub(crate) struct Options {
     /// Bytes; 0 keeps nothing at all (the `none` driver).
     pub(crate) max_size: u64,
     pub(crate) max_file: u32,
-    /// A log server that gets every line, too.
+    /// A log server or JSON file that gets every line, too.
     pub(crate) remote: Option<Remote>,
 }
 

@@ -123,6 +123,11 @@ impl Reader {
         let Some(file) = &mut self.file else {
             return false;
         };
+        if matches!(&file, Source::Plain(file) if file.metadata().is_ok_and(|of| of.len() < self.offset))
+        {
+            // A user truncated it: start again.
+            (self.offset, self.at) = (0, self.buffer.len());
+        }
         self.buffer.drain(..self.at);
         self.at = 0;
         let old = self.buffer.len();

@@ -45,6 +45,8 @@ pub(crate) enum Place {
     Udp(SocketAddr),
     /// By TCP, encrypted.
     Tls(SocketAddr, Trust),
+    /// For [`Form::Json`], which the writer appends to itself.
+    File(PathBuf),
 }
 
 impl Place {
@@ -55,11 +57,12 @@ impl Place {
             Self::Datagram(_) => (AddressFamily::UNIX, SocketType::DGRAM),
             Self::Tcp(addr) | Self::Tls(addr, _) => (family(addr), SocketType::STREAM),
             Self::Udp(addr) => (family(addr), SocketType::DGRAM),
+            Self::File(_) => return Err(Errno::NOTSOCK),
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = net::socket_with(family, kind, flags, None)?;
         let connected = match self {
-            Self::Stream(path) | Self::Datagram(path) => {
+            Self::Stream(path) | Self::Datagram(path) | Self::File(path) => {
                 net::connect(&socket, &SocketAddrUnix::new(path)?)
             }
             Self::Tcp(addr) | Self::Udp(addr) | Self::Tls(addr, _) => net::connect(&socket, addr),
@@ -143,13 +146,12 @@ impl Sender {
             piece,
             data,
         };
-        let Some(message) = self.remote.form.message(&line) else {
-            return;
-        };
-        if self.make_room(message.len()) {
-            self.bytes += message.len();
-            self.waiting.push_back(message);
-            self.flush();
+        for message in self.remote.form.messages(&line) {
+            if self.make_room(message.len()) {
+                self.bytes += message.len();
+                self.waiting.push_back(message);
+                self.flush();
+            }
         }
     }
 

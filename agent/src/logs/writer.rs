@@ -1,10 +1,11 @@
 //! The shim's half: bytes into lines, lines into the ring.
 
 use super::format::{LINE_BYTES_MAX, encode};
+use super::json_file::JsonFile;
 use super::packed::is_packed;
 use super::remote::Sender;
 use super::tail::whole;
-use super::{FOLDER, Options, files};
+use super::{FOLDER, Form, Options, Place, files};
 use rustix::event::PollFlags;
 use std::fs::File;
 use std::io::Write;
@@ -27,6 +28,7 @@ pub(crate) struct Writer {
     records: Vec<u8>,
     /// To a log server.
     remote: Option<Sender>,
+    json: Option<JsonFile>,
 }
 
 impl Writer {
@@ -52,6 +54,15 @@ impl Writer {
             Some(file) => mend(file)?,
             None => 0,
         };
+        let json = options
+            .remote
+            .as_ref()
+            .and_then(|to| match (&to.place, &to.form) {
+                (Place::File(path), Form::Json(attributes)) => {
+                    Some(JsonFile::new(path, attributes.clone(), options))
+                }
+                _ => None,
+            });
         Ok(Some(Self {
             folder,
             max_size: if keeps_none { 0 } else { options.max_size },
@@ -61,7 +72,12 @@ impl Writer {
             size,
             begun: [Vec::new(), Vec::new()],
             records: Vec::new(),
-            remote: options.remote.as_ref().map(Sender::new),
+            remote: options
+                .remote
+                .as_ref()
+                .filter(|_| json.is_none())
+                .map(Sender::new),
+            json,
         }))
     }
 
@@ -122,6 +138,9 @@ impl Writer {
         if let Some(remote) = &mut self.remote {
             remote.push(time, stderr, partial, data);
         }
+        if let Some(json) = &mut self.json {
+            json.push(time, stderr, partial, data);
+        }
     }
 
     /// The container is to wait for the log server.
@@ -153,12 +172,17 @@ impl Writer {
         records.clear();
         records.shrink_to(LINE_BYTES_MAX);
         self.records = records;
-        written
+        written.and(self.json.as_mut().map_or(Ok(()), JsonFile::flush))
     }
 
     fn append(&mut self, records: &[u8]) -> std::io::Result<()> {
-        if self.size > 0 && self.size + records.len() as u64 > self.max_size {
-            self.turn()?;
+        let overflows = |size: u64| size > 0 && size + records.len() as u64 > self.max_size;
+        if let Some(file) = self.file.as_ref().filter(|_| overflows(self.size)) {
+            // A user may have truncated it.
+            self.size = file.metadata()?.len();
+            if overflows(self.size) {
+                self.turn()?;
+            }
         }
         let file = match &mut self.file {
             Some(file) => file,

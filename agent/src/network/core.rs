@@ -67,6 +67,8 @@ pub(super) struct Attached {
 pub(super) struct Core {
     pub(super) catalog: Catalog,
     pub(super) pools: BTreeMap<String, Vec<Pool>>,
+    /// The endpoints with fixed addresses, each with its network's name or ID.
+    pub(super) fixed: Vec<(String, EndpointSettings)>,
     pub(super) folder: Folder,
     pub(super) containers: BTreeMap<String, Attached>,
     pub(super) ports: Ports,
@@ -131,6 +133,7 @@ impl Core {
         let mut core = Self {
             catalog: Catalog::open(&options.data_dir, &occupied, now)?,
             pools: BTreeMap::new(),
+            fixed: Vec::new(),
             folder,
             containers: BTreeMap::new(),
             ports: Ports::default(),
@@ -220,7 +223,7 @@ impl Core {
 
     fn attach_host(&mut self, wish: Attach) -> Result<Sandbox> {
         let mut hosts = std::fs::read_to_string(&self.host_files.hosts).unwrap_or_default();
-        append_extra(&mut hosts, &wish.extra_hosts, None);
+        append_extra(&mut hosts, &wish.extra_hosts, Some("127.0.0.1"));
         let sandbox = Sandbox {
             netns: None,
             id: super::random_hex::<32>(),
@@ -332,7 +335,16 @@ impl Core {
         let shape = shape(&record);
         self.wait_for_addresses(record.id.as_str(), settings);
         let settings = &*self.with_mac_of_link(&record, settings)?;
+        if shape.vni == 0 {
+            self.refuse_taken(&record, settings)?;
+        }
+        let is_here = |name: &str| self.catalog.find(name).is_ok_and(|of| of.id == record.id);
+        let fixed = self.fixed.iter().filter(|(name, _)| is_here(name));
+        let fixed: Vec<IpAddr> = fixed.flat_map(|(_, of)| endpoint::asked(of)).collect();
         let pools = self.pools_of(&record.id, &shape);
+        for pool in pools.iter_mut() {
+            pool.reserve(&fixed);
+        }
         let mut decided = endpoint::decide(wish, settings, &record, &shape, pools);
         if decided.is_err() && !self.leaving.is_empty() {
             // What is missing may be with one that is about to be gone.
@@ -344,6 +356,32 @@ impl Core {
             self.ended.remove(&prefix.address);
         }
         decided
+    }
+
+    /// Refuses a fixed address that a running container has, and names that container.
+    fn refuse_taken(&self, network: &NetworkRecord, settings: &EndpointSettings) -> Result<()> {
+        for address in endpoint::asked(settings) {
+            let has_it = |of: &EndpointSettings| {
+                of.network_id == network.id.0
+                    && endpoint::addresses(of)
+                        .iter()
+                        .any(|held| held.address == address)
+            };
+            let mut all = self.containers.values();
+            if let Some(holder) = all.find(|of| of.sandbox.endpoints.values().any(has_it)) {
+                return Err(Error::forbidden(format!(
+                    "Address already in use: container {} has {address} on network {}: restart it, or choose another address",
+                    holder.wish.name, network.spec.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an attached container is in that network namespace.
+    pub(super) fn is_in_use(&self, netns: &Path) -> bool {
+        let mut all = self.containers.values();
+        all.any(|of| of.sandbox.netns.as_deref() == Some(netns))
     }
 
     pub(super) fn pools_of(&mut self, network: &NetworkId, shape: &Shape) -> &mut Vec<Pool> {
@@ -369,7 +407,25 @@ impl Core {
             .flat_map(|(_, e)| endpoint::addresses(e))
             .map(|prefix| prefix.address.to_string())
             .collect();
-        let gateway = ordered.first().map(|(_, e)| e.gateway.as_str());
+        // `host-gateway` is the node. A macvlan's gateway is the LAN's router instead.
+        let is_bridged = |of: &EndpointSettings| {
+            let network = self.catalog.get(&of.network_id);
+            !of.gateway.is_empty() && network.is_some_and(|of| shape(of).carrier == Carrier::Bridge)
+        };
+        let on_default_bridge = || {
+            Some(
+                shape(self.catalog.find("bridge").ok()?)
+                    .subnets
+                    .first()?
+                    .gateway?
+                    .to_string(),
+            )
+        };
+        let bridged = ordered.iter().find(|(_, endpoint)| is_bridged(endpoint));
+        let gateway = bridged
+            .map(|(_, of)| of.gateway.clone())
+            .or_else(on_default_bridge);
+        let gateway = gateway.as_deref();
         let others = [wish.extra_hosts.clone(), self.linked(wish)].concat();
         sandbox.hosts = hosts(&own, &wish.hostname, &wish.domainname, &others, gateway);
     }
@@ -389,7 +445,9 @@ impl Core {
     /// go on.
     pub(super) fn detach(&mut self, container: &str) {
         let Some(attached) = self.containers.remove(container) else {
-            self.folder.remove(container);
+            if !self.is_in_use(&self.folder.path(container)) {
+                self.folder.remove(container);
+            }
             return;
         };
         // First nothing leads to it any more, then it goes.
@@ -410,10 +468,20 @@ impl Core {
         warn("virtual addresses", self.apply_balance());
         self.forget_dead_inside(&addresses);
         drop((attached.resolver, attached.tables));
-        let own = self.folder.path(container);
-        let owns_namespace = attached.sandbox.netns.as_deref() == Some(own.as_path());
+        // The last user removes a namespace. Until then, an owner that starts again
+        // returns to it, so those that borrowed it get their network back.
+        let unused = attached
+            .sandbox
+            .netns
+            .filter(|netns| !self.is_in_use(netns));
+        let owner = unused
+            .as_deref()
+            .and_then(|netns| netns.file_name()?.to_str());
+        if let Some(other) = owner.filter(|owner| *owner != container) {
+            self.folder.remove(other);
+        }
+        let folder = (owner == Some(container)).then(|| self.folder.clone());
         let endpoints = attached.sandbox.endpoints.into_values().collect();
-        let folder = owns_namespace.then(|| self.folder.clone());
         let beside = self.lans.leave(container);
         let gone = self.leaving.begin(container, endpoints, beside, folder);
         self.give_back(&gone);

@@ -26,6 +26,51 @@ pub(super) fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> 
     shown(processes(&BTreeSet::from([socket.as_str()])).get(&socket)?)
 }
 
+/// Whether something has the port at a loopback address, and nothing but this agent
+/// at another.
+pub(super) fn is_only_on_loopback(protocol: Protocol, port: u16) -> bool {
+    let tables = ["", "6"].map(|family| table(protocol, family));
+    let rows = tables
+        .iter()
+        .flat_map(|table| listeners_in(protocol, table.as_bytes()));
+    let (loopback, others): (Vec<_>, Vec<_>) = rows
+        .filter(|(_, at, _)| *at == port)
+        .partition(|(is, ..)| *is);
+    !loopback.is_empty() && others.iter().all(|(.., socket)| has_socket(socket))
+}
+
+/// Whether the port's IPv4 sockets, if any are left, are all this agent's.
+pub(super) fn is_own(protocol: Protocol, port: u16) -> bool {
+    let table = table(protocol, "");
+    let mut rows = listeners_in(protocol, table.as_bytes());
+    rows.all(|(_, at, socket)| at != port || has_socket(&socket))
+}
+
+fn has_socket(socket: &str) -> bool {
+    let name = PathBuf::from(format!("socket:[{socket}]"));
+    let mut open = fs::read_dir("/proc/self/fd")
+        .into_iter()
+        .flatten()
+        .flatten();
+    open.any(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == name))
+}
+
+/// Whether an address in the kernel's tables is in 127.0.0.0/8, mapped or not, or `::1`.
+fn is_loopback(address: &str) -> bool {
+    let words = address
+        .as_bytes()
+        .chunks(8)
+        .filter_map(|word| u32::from_str_radix(str::from_utf8(word).ok()?, 16).ok());
+    is_loopback_octets(&words.flat_map(u32::to_ne_bytes).collect::<Vec<u8>>())
+}
+
+fn is_loopback_octets(octets: &[u8]) -> bool {
+    match <[u8; 16]>::try_from(octets) {
+        Ok(v6) => IpAddr::from(v6).to_canonical().is_loopback(),
+        Err(_) => octets.first() == Some(&127),
+    }
+}
+
 /// A process' name, for people. Not its number: who is started again and again
 /// would be news to every node.
 pub(super) fn shown(process: &Path) -> Option<String> {
@@ -67,7 +112,7 @@ fn table(protocol: Protocol, family: &str) -> String {
     fs::read_to_string(path(protocol, family)).unwrap_or_default()
 }
 
-/// Ports that something waits at, each with its socket.
+/// Ports with a listener at another address than loopback, each with its socket.
 pub(super) fn waiting(protocol: Protocol) -> BTreeMap<u16, String> {
     let mut found = BTreeMap::new();
     for family in ["", "6"] {
@@ -107,7 +152,8 @@ pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
         let listeners = kernel.dump_of(&request, |_, listener, _| {
             let port = u16::from_be_bytes([*listener.get(4)?, *listener.get(5)?]);
             let socket = u32_at(listener, 68)?.to_string();
-            (socket != NONE).then_some((port, socket))
+            let address = listener.get(8..if family == 2 { 12 } else { 24 })?;
+            (socket != NONE && !is_loopback_octets(address)).then_some((port, socket))
         })?;
         for (port, socket) in listeners {
             found.entry(port).or_insert(socket);
@@ -116,9 +162,17 @@ pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
     Ok(found)
 }
 
-/// Of TCP, the kernel lists first what listens, and then maybe tens of thousands
-/// of connections, which are not read.
 fn waiting_in(protocol: Protocol, table: impl BufRead) -> impl Iterator<Item = (u16, String)> {
+    listeners_in(protocol, table)
+        .filter_map(|(is_loopback, port, socket)| (!is_loopback).then_some((port, socket)))
+}
+
+/// Returns for each listener whether it is on loopback, its port and its socket. For
+/// TCP the kernel lists listeners first, so the many connections are not read.
+fn listeners_in(
+    protocol: Protocol,
+    table: impl BufRead,
+) -> impl Iterator<Item = (bool, u16, String)> {
     let is_tcp = protocol == Protocol::Tcp;
     // A socket of UDP that speaks with one other alone is a client's.
     let state = if is_tcp { "0A" } else { "07" };
@@ -127,9 +181,13 @@ fn waiting_in(protocol: Protocol, table: impl BufRead) -> impl Iterator<Item = (
     let lines = lines.take_while(move |line| !is_tcp || waits(line));
     lines.filter(waits).filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (_, port) = fields.nth(1)?.split_once(':')?;
+        let (address, port) = fields.nth(1)?.split_once(':')?;
         let socket = fields.nth(7).filter(|socket| *socket != NONE)?;
-        Some((u16::from_str_radix(port, 16).ok()?, socket.to_owned()))
+        Some((
+            is_loopback(address),
+            u16::from_str_radix(port, 16).ok()?,
+            socket.to_owned(),
+        ))
     })
 }
 
@@ -192,14 +250,14 @@ mod tests {
         let waiting = |protocol: Protocol| -> Vec<(u16, String)> {
             waiting_in(protocol, table.as_bytes()).collect()
         };
-        let listen = [(80, "4711".to_owned()), (53, "4712".to_owned())];
+        let listen = [(80, "4711".to_owned())];
         assert_eq!(waiting(Protocol::Tcp), listen, "none after a connection");
         assert_eq!(waiting(Protocol::Udp), [(23, "4714".to_owned())]);
     }
 
     #[test]
     fn the_kernel_tells_the_same_in_both_ways() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let socket = waiting(Protocol::Tcp).remove(&port);
         assert!(socket.is_some());

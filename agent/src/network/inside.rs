@@ -7,6 +7,7 @@ use super::netns::within;
 use super::nft::Prefix;
 use super::shape::Subnet;
 use super::sysctl;
+use crate::backend::endpoint_options;
 use crate::error::{Error, Result};
 use skep_control::model::EndpointSettings;
 use std::net::IpAddr;
@@ -25,8 +26,11 @@ pub(super) fn prepare(netns: &Path) -> Result<()> {
     })
 }
 
-/// The name of the next interface.
-pub(super) fn next_interface(netns: &Path) -> Result<String> {
+/// The name that an endpoint asks for, else the first free `ethN`.
+pub(super) fn next_interface(netns: &Path, endpoint: &EndpointSettings) -> Result<String> {
+    if let Some(name) = endpoint_options::name(endpoint)? {
+        return Ok(name.to_owned());
+    }
     let found = within(netns, || Links::open()?.found())?;
     (0..INTERFACES_MAX)
         .map(|number| format!("eth{number}"))
@@ -47,10 +51,17 @@ pub(super) fn configure(
 ) -> Result<()> {
     within(netns, || {
         let addresses = addresses(endpoint);
-        if addresses.iter().any(|prefix| prefix.address.is_ipv6()) {
+        let link_local = endpoint_options::link_local(endpoint)?.into_iter();
+        let mut all = addresses.clone();
+        all.extend(link_local.map(|(address, length)| Prefix { address, length }));
+        if all.iter().any(|prefix| prefix.address.is_ipv6()) {
             sysctl::set(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
         }
-        let mut operations: Vec<Operation> = addresses
+        for (path, value) in endpoint_options::sysctls(endpoint, name)? {
+            sysctl::set(&path, value)
+                .map_err(|e| Error::invalid(format!("sysctl {path}={value}: {e}")))?;
+        }
+        let mut operations: Vec<Operation> = all
             .iter()
             .map(|address| Operation::AddAddress {
                 name: name.to_owned(),

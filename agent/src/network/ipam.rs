@@ -94,6 +94,8 @@ pub(super) struct Pool {
     /// Where addresses nobody asked for by number come from.
     range: Prefix,
     held: BTreeSet<u128>,
+    /// Fixed addresses of containers, running or not: given only on request.
+    reserved: BTreeSet<u128>,
     /// The address after the one given last.
     next: u128,
 }
@@ -107,12 +109,18 @@ impl Pool {
             subnet,
             range,
             held: taken.iter().map(|address| number(*address)).collect(),
+            reserved: BTreeSet::new(),
             next: range.first(),
         }
     }
 
     pub(super) fn subnet(&self) -> Prefix {
         self.subnet
+    }
+
+    pub(super) fn reserve(&mut self, addresses: &[IpAddr]) {
+        let inside = addresses.iter().filter(|ip| self.subnet.contains(**ip));
+        self.reserved = inside.copied().map(number).collect();
     }
 
     /// The next free address.
@@ -134,7 +142,7 @@ impl Pool {
         let start = self.next.clamp(low, high);
         for step in 0..span.min(WALK_MAX) {
             let candidate = low + (start - low + step) % span;
-            if self.held.insert(candidate) {
+            if !self.reserved.contains(&candidate) && self.held.insert(candidate) {
                 self.next = candidate + 1;
                 if self.next > high {
                     self.next = low;

@@ -189,7 +189,7 @@ impl Core {
         inside: &mut Links,
     ) -> Result<()> {
         let endpoint = &wanted.endpoint;
-        let name = inside::next_interface(netns)?;
+        let name = inside::next_interface(netns, endpoint)?;
         let mac = parse_mac(&endpoint.mac_address)
             .ok_or_else(|| Error::internal("network: an endpoint without a MAC address"))?;
         self.links.add_macvlan(&wanted.parent, &name, mac, netns)?;

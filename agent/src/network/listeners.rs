@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_process_is_said_with_its_port() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut sockets = BTreeMap::new();
         let socket = waiting(Protocol::Tcp).remove(&port).unwrap();

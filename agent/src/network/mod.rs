@@ -154,6 +154,12 @@ impl Network {
         self.act(move |core| core.attach(wish)).await
     }
 
+    /// Keeps the fixed addresses of these endpoints, each with its network's name or
+    /// ID, from containers that ask for none.
+    pub(crate) async fn reserve(&self, fixed: Vec<(String, EndpointSettings)>) {
+        self.act(move |core| core.fixed = fixed).await;
+    }
+
     /// Copies of the sockets of a container's resolver, for somebody to keep
     /// open while no agent runs: queries wait in them. None where it has none.
     pub(crate) async fn resolver_sockets(&self, container: &str) -> Vec<OwnedFd> {

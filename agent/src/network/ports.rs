@@ -2,11 +2,11 @@
 //!
 //! Invariant: a published port is held by a bound socket of ours for as long
 //! as it is published, so that neither a process of the host nor a second
-//! container can take it unnoticed. Nothing listens on one of IPv4: the packets
-//! are redirected before they could reach it. What reaches one of IPv6 is carried
-//! to a container (see [`super::relay`]).
+//! container can take it unnoticed. DNAT takes packets before they reach the
+//! socket. What it misses, IPv6 clients and UDP broadcasts, is relayed to a container
+//! (see [`super::relay`]).
 
-use super::holder::holder;
+use super::holder::{holder, is_only_on_loopback, is_own};
 use super::nft::Protocol;
 use super::relay::Relay;
 use super::rules::Published;
@@ -55,6 +55,9 @@ struct Held {
 enum Hold {
     /// The kernel has no such sockets, or the agent is short of file descriptors.
     Nothing,
+    /// A process of the host listens at a loopback address, such as 127.0.0.53:53. It
+    /// keeps that address, and a service has all others.
+    BesideLoopback,
     Silent {
         _socket: OwnedFd,
     },
@@ -148,11 +151,21 @@ impl Ports {
                     SocketAddr::new(*host, port)
                 )));
             }
-            let hold = bind(protocol, *host, port, owner.starts_with(SERVICE))?;
+            let is_service = owner.starts_with(SERVICE);
+            let hold = match bind(protocol, *host, port, is_service) {
+                Err(Refusal::InUse(..))
+                    if is_service
+                        && host.is_unspecified()
+                        && is_only_on_loopback(protocol, port) =>
+                {
+                    Hold::BesideLoopback
+                }
+                hold => hold?,
+            };
             taken.push(Held {
                 owner: owner.to_owned(),
                 host: *host,
-                hold: if self.has_spare_files() {
+                hold: if matches!(hold, Hold::BesideLoopback) || self.has_spare_files() {
                     hold
                 } else {
                     Hold::Nothing
@@ -193,7 +206,7 @@ impl Ports {
         let place = (protocol, host, port);
         let is_recent = |seen: &&mut Instant| now.saturating_duration_since(**seen) < FREE_FOR;
         if let Some(last) = self.had.get_mut(&place).filter(is_recent) {
-            if bound(protocol, host, port, true).is_err() {
+            if bound(protocol, host, port, true).is_err() && !is_only_on_loopback(protocol, port) {
                 *last = now;
             }
             return Err(Refusal::InUse(protocol, SocketAddr::new(host, port)));
@@ -220,6 +233,17 @@ impl Ports {
             .filter(|(_, all)| all.iter().any(|held| held.owner == owner));
         own.map(|((protocol, port), _)| (*port, *protocol))
             .collect()
+    }
+
+    /// The ports whose IPv4 loopback addresses belong to a process of the host.
+    pub(super) fn beside_loopback(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        let is_beside =
+            |held: &Held| held.host.is_ipv4() && matches!(held.hold, Hold::BesideLoopback);
+        let shared = self
+            .held
+            .iter()
+            .filter(move |(_, all)| all.iter().any(is_beside));
+        shared.map(|(port, _)| *port)
     }
 
     /// Whether anybody has this port from here, wherever.
@@ -297,7 +321,9 @@ fn bind(protocol: Protocol, host: IpAddr, port: u16, is_anywhere: bool) -> Resul
     let Some(socket) = bound(protocol, host, port, is_anywhere)? else {
         return Ok(Hold::Nothing);
     };
-    if host.is_ipv4() || protocol == Protocol::Sctp {
+    // Every node holds a service's port, so each would answer the same broadcast.
+    let gets_broadcasts = protocol == Protocol::Udp && host.is_unspecified() && !is_anywhere;
+    if (host.is_ipv4() && !gets_broadcasts) || protocol == Protocol::Sctp {
         return Ok(Hold::Silent { _socket: socket });
     }
     let address = SocketAddr::new(host, port);
@@ -334,8 +360,15 @@ fn bound(
         let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, number)?;
         if host.is_ipv4() {
             sockopt::set_ip_freebind(&socket, is_anywhere)?;
-            rustix::net::bind(&socket, &address)?;
-            return Ok(socket);
+            return match rustix::net::bind(&socket, &address) {
+                // A relay that was just dropped allows reuse until its task has ended.
+                Err(Errno::ADDRINUSE) if protocol == Protocol::Udp && is_own(protocol, port) => {
+                    sockopt::set_socket_reuseaddr(&socket, true)?;
+                    rustix::net::bind(&socket, &address)?;
+                    sockopt::set_socket_reuseaddr(&socket, false).map(|()| socket)
+                }
+                bound => bound.map(|()| socket),
+            };
         }
         sockopt::set_ipv6_v6only(&socket, true)?;
         sockopt::set_ipv6_freebind(&socket, is_anywhere)?;

@@ -206,7 +206,7 @@ impl Core {
                 wired.container
             )));
         }
-        let name = inside::next_interface(&wired.netns)?;
+        let name = inside::next_interface(&wired.netns, endpoint)?;
         let veth = Veth {
             name: endpoint::veth_name(endpoint),
             alias: veth_alias(&endpoint.network_id, &wired.container),
@@ -253,6 +253,7 @@ impl Core {
         {
             chain.rules.extend(self.routing_rules(&shapes));
         }
+        rules::spare_loopback(&mut ruleset, self.ports.beside_loopback());
         Firewall::open()?.apply(&ruleset)?;
         // Then only: whom it would carry before there is a rule would not be seen.
         self.ports.lead(&published);
@@ -426,7 +427,7 @@ impl Core {
         }
         warn("virtual addresses", self.apply_balance());
         for name in self.folder.list()? {
-            if !self.containers.contains_key(&name) {
+            if !self.containers.contains_key(&name) && !self.is_in_use(&self.folder.path(&name)) {
                 self.folder.remove(&name);
             }
         }

@@ -1,5 +1,5 @@
 //! Published ports for clients whom no rule of the packet filter leads to a
-//! container: those that come over IPv6 to one that has none, and the node's own
+//! container: UDP broadcasts, clients over IPv6 to a container without it, and the node's own
 //! at `::1`, from where the kernel leads nowhere else. This process carries what
 //! they say, as dockerd's proxy does, and the container sees the node's address.
 //!

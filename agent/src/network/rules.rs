@@ -99,6 +99,22 @@ pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u
     }
 }
 
+/// Leaves these ports at 127.0.0.0/8 to the host's own listeners.
+pub(super) fn spare_loopback(ruleset: &mut Ruleset, ports: impl Iterator<Item = (Protocol, u16)>) {
+    let rules = ports.map(|(protocol, port)| {
+        vec![
+            Expression::Family(Family::V4),
+            Expression::Destination(loopback_block()),
+            Expression::Protocol(protocol),
+            Expression::DestinationPort(port),
+            Expression::Return,
+        ]
+    });
+    if let Some(chain) = ruleset.chains.iter_mut().find(|of| of.name == PUBLISHED) {
+        chain.rules.splice(0..0, rules);
+    }
+}
+
 /// The table of a container's namespace: the resolver that people expect at
 /// port 53 listens elsewhere, so that a container may serve DNS itself.
 pub(super) fn container(udp_port: u16, tcp_port: u16) -> Ruleset {

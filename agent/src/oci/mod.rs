@@ -30,7 +30,7 @@ pub(crate) use live::live_settings;
 pub(crate) use merge::merge;
 pub(crate) use mounts::{MASKED, READ_ONLY};
 pub(crate) use process::{Tenant, tenant_process};
-pub(crate) use spec::runtime_spec;
+pub(crate) use spec::{check_security, runtime_spec};
 
 use serde::{Deserialize, Serialize};
 use skep_control::model::ContainerCreate;
@@ -153,6 +153,8 @@ pub(crate) struct Facts {
     /// The image's own `/etc/passwd` and `/etc/group`; empty when missing.
     pub(crate) passwd: String,
     pub(crate) group: String,
+    /// The file that is mounted at `/etc/passwd`, if one is.
+    pub(crate) mounted_passwd: Option<String>,
     pub(crate) machine: Machine,
     /// What `create`'s devices, throttles and weights name; with `privileged`
     /// all of the host's.

@@ -39,10 +39,15 @@ fn mount(target: &str, kind: &str, source: &str, options: &[&str]) -> Value {
 }
 
 /// All mounts of the container.
-pub(super) fn mounts(inputs: &Inputs, facts: &Facts, init: Option<&Path>) -> Result<Vec<Value>> {
+pub(super) fn mounts(
+    inputs: &Inputs,
+    facts: &Facts,
+    init: Option<&Path>,
+    writable_cgroups: Option<bool>,
+) -> Result<Vec<Value>> {
     let user = user_mounts(inputs, init)?;
     let taken = |target: &Value| user.iter().any(|m| &m["destination"] == target);
-    let mut all: Vec<Value> = system_mounts(inputs, facts.shm.as_deref())
+    let mut all: Vec<Value> = system_mounts(inputs, facts.shm.as_deref(), writable_cgroups)
         .into_iter()
         .filter(|m| !taken(&m["destination"]))
         .collect();
@@ -68,7 +73,11 @@ fn depth(target: &str) -> usize {
     Path::new(target).components().count()
 }
 
-fn system_mounts(inputs: &Inputs, shm: Option<&Path>) -> Vec<Value> {
+fn system_mounts(
+    inputs: &Inputs,
+    shm: Option<&Path>,
+    writable_cgroups: Option<bool>,
+) -> Vec<Value> {
     let host = &inputs.create.host;
     let writable = if host.privileged { "rw" } else { "ro" };
     let mut table = vec![
@@ -99,6 +108,7 @@ fn system_mounts(inputs: &Inputs, shm: Option<&Path>) -> Vec<Value> {
         "sysfs",
         &["nosuid", "noexec", "nodev", writable],
     ));
+    let writable = writable_cgroups.map_or(writable, |is| if is { "rw" } else { "ro" });
     let options = ["nosuid", "noexec", "nodev", "relatime", writable];
     table.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &options));
     // Shows the queues of the IPC namespace it is in. Not every host has its own mounted.
@@ -258,7 +268,7 @@ mod tests {
             }),
             ..Mount::default()
         });
-        let table = mounts(&inputs, &Facts::default(), Some(Path::new("/skep"))).unwrap();
+        let table = mounts(&inputs, &Facts::default(), Some(Path::new("/skep")), None).unwrap();
         let at = |target: &str| {
             table
                 .iter()
@@ -308,18 +318,18 @@ mod tests {
     fn only_private_ipc_has_a_private_shm() {
         let mut inputs = Inputs::default();
         inputs.create.host.ipc_mode = "host".to_owned();
-        let table = mounts(&inputs, &Facts::default(), None).unwrap();
+        let table = mounts(&inputs, &Facts::default(), None, None).unwrap();
         assert_eq!(find(&table, "/dev/shm")[0]["type"], "bind");
         assert_eq!(find(&table, "/dev/mqueue")[0]["type"], "mqueue");
         inputs.create.host.ipc_mode = "none".to_owned();
-        let table = mounts(&inputs, &Facts::default(), None).unwrap();
+        let table = mounts(&inputs, &Facts::default(), None, None).unwrap();
         assert!(find(&table, "/dev/shm").is_empty());
         let facts = Facts {
             shm: Some("/run/x/shm".into()),
             ..Facts::default()
         };
         inputs.create.host.ipc_mode = "container:x".to_owned();
-        let table = mounts(&inputs, &facts, None).unwrap();
+        let table = mounts(&inputs, &facts, None, None).unwrap();
         assert_eq!(find(&table, "/dev/shm")[0]["source"], "/run/x/shm");
     }
 }

@@ -53,6 +53,7 @@ pub(super) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
         base.push("TERM=xterm".to_owned());
     }
     let mut env = overlay_env(base, &config.env);
+    env.retain(|variable| variable != "HOME=");
     if !env.iter().any(|v| v.starts_with("HOME=")) {
         env.push(format!("HOME={home}"));
     }
@@ -162,6 +163,8 @@ pub(crate) struct Tenant<'a> {
     pub(crate) working_dir: &'a str,
     /// Empty: the container's.
     pub(crate) user: &'a str,
+    /// The container's `--group-add`.
+    pub(crate) group_add: &'a [String],
     pub(crate) privileged: bool,
     /// What `privileged` gives.
     pub(crate) available: Capabilities,
@@ -182,7 +185,7 @@ pub(crate) fn tenant_process(
     let identity = if tenant.user.is_empty() {
         init_identity(init)
     } else {
-        super::user::resolve(tenant.user, &[], passwd, group)?
+        super::user::resolve(tenant.user, tenant.group_add, passwd, group)?
     };
     let strings = |value: Option<&Value>| -> Vec<String> {
         let list = value.and_then(Value::as_array).into_iter().flatten();
@@ -292,6 +295,7 @@ mod tests {
         let command = strings(&["sh"]);
         let added = strings(&["A=2"]);
         let mut tenant = Tenant {
+            group_add: &[],
             args: &command,
             env: &added,
             tty: true,

@@ -153,6 +153,8 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
         (5, 0),
         (5, 1),
         (5, 2),
+        // /dev/net/tun, which VPN images create themselves.
+        (10, 200),
     ] {
         rules.push(allow("c", major, Some(minor), "rwm"));
     }

@@ -14,6 +14,7 @@ struct Security {
     no_new_privileges: bool,
     /// `unconfined`, a profile's text or `file`; `None` is Docker's default.
     seccomp: Option<String>,
+    writable_cgroups: Option<bool>,
     warnings: Vec<String>,
 }
 
@@ -35,10 +36,14 @@ pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
     let mut warnings = security.warnings;
     let capabilities = without_nodes(capabilities, host, facts, &mut warnings);
     let filter = filter(inputs, security.seccomp, capabilities, facts, &mut warnings)?;
-    let init = host.init == Some(true);
+    // As in Docker, an init is only for a PID namespace of the container's own.
+    let init = host.init == Some(true) && host.pid_mode.is_empty();
     let (hostname, domainname) = names(inputs);
     let args = process::args(config, init)?;
-    let env = process::env(config, &hostname, &who.home);
+    // runc reads the home directory after the mounts are made.
+    let mounted = facts.mounted_passwd.as_ref();
+    let account = mounted.and_then(|text| user::resolve(&who.uid.to_string(), &[], text, "").ok());
+    let env = process::env(config, &hostname, &account.as_ref().unwrap_or(&who).home);
     let process = Common {
         args: &args,
         env: &env,
@@ -59,7 +64,7 @@ pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
         "ociVersion": "1.2.0",
         "process": process.spec(host)?,
         "root": {"path": facts.root, "readonly": host.readonly_rootfs},
-        "mounts": mounts::mounts(inputs, facts, init_file)?,
+        "mounts": mounts::mounts(inputs, facts, init_file, security.writable_cgroups)?,
         "linux": linux(inputs, facts, limits)?,
     });
     if host.uts_mode != "host" {
@@ -137,28 +142,33 @@ fn filter(
     Ok(choice)
 }
 
+/// Checks `--security-opt`, and returns a warning for each option without effect.
+pub(crate) fn check_security(options: &[String]) -> Result<Vec<String>> {
+    security(options).map(|security| security.warnings)
+}
+
 /// `no-new-privileges`, `seccomp=…`, `apparmor=…`, `label=…`; `:` for `=` as
 /// older clients write it.
 fn security(options: &[String]) -> Result<Security> {
     let mut security = Security::default();
     for option in options {
-        if option == "no-new-privileges" {
-            security.no_new_privileges = true;
-            continue;
-        }
-        let at = option.find(['=', ':']);
-        let Some((key, value)) = at.and_then(|at| Some((option.get(..at)?, option.get(at + 1..)?)))
-        else {
-            return Err(Error::invalid(format!(
-                "invalid --security-opt 1: \"{option}\""
-            )));
+        let (key, value) = match option.as_str() {
+            key @ ("no-new-privileges" | "writable-cgroups") => (key, "true"),
+            "disable" => ("label", "disable"),
+            _ => option
+                .split_once(['=', ':'])
+                .ok_or_else(|| Error::invalid(format!("invalid --security-opt 1: \"{option}\"")))?,
+        };
+        let boolean = || match value {
+            "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+            "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+            _ => Err(Error::invalid(format!(
+                "invalid --security-opt 2: \"{option}\""
+            ))),
         };
         match key {
-            "no-new-privileges" => {
-                security.no_new_privileges = value.parse().map_err(|_| {
-                    Error::invalid(format!("invalid --security-opt 2: \"{option}\""))
-                })?;
-            }
+            "no-new-privileges" => security.no_new_privileges = boolean()?,
+            "writable-cgroups" => security.writable_cgroups = Some(boolean()?),
             "seccomp" => security.seccomp = Some(value.to_owned()),
             "apparmor" | "label" => {
                 if !matches!(value, "unconfined" | "disable") {
@@ -167,7 +177,8 @@ fn security(options: &[String]) -> Result<Security> {
                     ));
                 }
             }
-            "systempaths" | "writable-cgroups" => {}
+            // Clients turn this into `MaskedPaths` and `ReadonlyPaths`.
+            "systempaths" => {}
             _ => {
                 return Err(Error::invalid(format!(
                     "invalid --security-opt 2: \"{option}\""
@@ -258,7 +269,7 @@ fn shared(kind: &str, mode: &str, path: Option<&Path>) -> Result<Option<Value>> 
 /// without capabilities.
 fn sysctls(inputs: &Inputs, host: &HostConfig) -> Map<String, Value> {
     let mut all = Map::new();
-    if inputs.network != Namespace::Host && !host.privileged {
+    if inputs.network != Namespace::Host && !host.network_mode.starts_with("container:") {
         all.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), json!("0"));
         all.insert(
             "net.ipv4.ping_group_range".to_owned(),

@@ -43,6 +43,8 @@ pub(super) struct Confined {
     /// Whether CAP_SYS_ADMIN was lent for the filter.
     pub(super) lent: bool,
     pub(super) tenant: bool,
+    /// A working directory that did not exist yet when libcontainer changed directory.
+    pub(super) late_cwd: Option<PathBuf>,
     pub(super) verdict: Verdict,
 }
 
@@ -68,6 +70,10 @@ impl Executor for Confined {
             self.verdict.fail(&start_failure(self.tenant, 128, &reason));
             ExecutorError::Other(reason)
         };
+        if let Some(cwd) = &self.late_cwd {
+            std::env::set_current_dir(cwd)
+                .map_err(|e| fail(format!("chdir to cwd ({cwd:?}) failed: {}", reason(&e))))?;
+        }
         let path = find(spec).map_err(|(_, reason)| fail(reason))?;
         let text = |s: &str| CString::new(s).map_err(|_| fail(format!("{s:?} has a zero byte")));
         let texts = |list: Vec<String>| list.iter().map(|s| text(s)).collect::<Result<Vec<_>, _>>();

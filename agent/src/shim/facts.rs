@@ -1,9 +1,10 @@
 //! What the runtime spec needs to know of this machine and of the image, read
 //! at the moment of the start.
 
+use super::executor::reason;
 use super::rootfs::open_below;
 use super::{cgroup, kernel};
-use crate::oci::{BindMount, DEFAULT_DEVICES, Device, Facts, Inputs};
+use crate::oci::{DEFAULT_DEVICES, Device, Facts, Inputs};
 use rustix::fs::{Mode, OFlags};
 use skep_control::model::HostConfig;
 use std::collections::BTreeSet;
@@ -28,6 +29,9 @@ pub(super) fn gather(inputs: &Inputs, root: &Path, init: PathBuf) -> std::io::Re
         root: root.to_owned(),
         passwd: read_inside(root, "etc/passwd"),
         group: read_inside(root, "etc/group"),
+        mounted_passwd: (inputs.mounts.iter())
+            .find(|bind| bind.target == Path::new("/etc/passwd"))
+            .map(|bind| read_inside(Path::new("/"), &bind.source.to_string_lossy())),
         machine,
         devices: devices(inputs)?,
         init,
@@ -39,7 +43,7 @@ pub(super) fn gather(inputs: &Inputs, root: &Path, init: PathBuf) -> std::io::Re
 /// Only a file is opened: an image may have a device of the node's there, and
 /// some do things when they are.
 pub(super) fn read_inside(root: &Path, path: &str) -> String {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let open = || -> std::io::Result<std::fs::File> {
         let folder = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -51,13 +55,14 @@ pub(super) fn read_inside(root: &Path, path: &str) -> String {
         }
     };
     if let Ok(file) = open() {
-        let _ = file.take(ACCOUNTS_BYTES_MAX).read_to_string(&mut text);
+        let _ = file.take(ACCOUNTS_BYTES_MAX).read_to_end(&mut bytes);
     }
-    text
+    // A full name may be in Latin-1.
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Makes the working folder in the container's root, as Docker does (root's,
-/// whoever the user is), without following a link out of it.
+/// Creates a directory and its parents below `root`, owned by root as in Docker,
+/// without following a symlink out of it.
 pub(super) fn make_folder(root: &Path, path: &Path) -> std::io::Result<()> {
     let whole = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let mut parent = rustix::io::dup(&whole)?;
@@ -72,8 +77,10 @@ pub(super) fn make_folder(root: &Path, path: &Path) -> std::io::Result<()> {
         parent = match open() {
             Ok(folder) => folder,
             Err(rustix::io::Errno::NOENT) => {
-                rustix::fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755))?;
-                open()?
+                match rustix::fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)) {
+                    Ok(()) | Err(rustix::io::Errno::EXIST) => open()?,
+                    Err(e) => return Err(e.into()),
+                }
             }
             Err(e) => return Err(e.into()),
         };
@@ -87,23 +94,6 @@ pub(super) fn find_folder(root: &Path, path: &Path) -> std::io::Result<()> {
     let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY;
     open_below(&whole, path, flags, Mode::empty())?;
     Ok(())
-}
-
-/// The mount that puts a folder onto a file of the root, or a file onto a folder.
-pub(super) fn mismatched<'a>(inputs: &'a Inputs, root: &Path) -> Option<&'a BindMount> {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let whole = rustix::fs::open(root, flags, Mode::empty()).ok()?;
-    let is_folder = |target: &Path| {
-        let found = open_below(&whole, target, flags, Mode::empty()).ok()?;
-        let mode = rustix::fs::fstat(&found).ok()?.st_mode;
-        Some(rustix::fs::FileType::from_raw_mode(mode).is_dir())
-    };
-    inputs.mounts.iter().find(|bind| {
-        let source = std::fs::metadata(&bind.source).ok();
-        let source = source.map(|source| source.is_dir());
-        let target = is_folder(&bind.target);
-        source.is_some() && target.is_some() && source != target
-    })
 }
 
 /// The file of a sysctl that was asked for and that this kernel does not have.
@@ -131,12 +121,18 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
             "" => "rwm",
             given => given,
         };
-        let resolved = std::fs::canonicalize(from).map_err(|_| missing(from))?;
-        if resolved.is_dir() {
-            walk(&resolved, to, permissions, &mut found);
-        } else {
-            let device = device(&resolved, to, permissions).ok_or_else(|| missing(from))?;
-            found.push(device);
+        let resolved = std::fs::canonicalize(from).map_err(|e| no_device(from, &reason(&e)))?;
+        let before = found.len();
+        match resolved.is_dir() {
+            true => walk(&resolved, to, permissions, &mut found),
+            false => found.extend(device(&resolved, to, permissions)),
+        }
+        if found.len() == before {
+            let why = match resolved.is_dir() {
+                true => "not a device node, and the directory holds none: name a symlink in it",
+                false => "not a device node",
+            };
+            return Err(no_device(from, why));
         }
     }
     // A privileged container has them all, and every one a few: once is enough.
@@ -160,9 +156,9 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
     Ok(found)
 }
 
-fn missing(path: &Path) -> std::io::Error {
+fn no_device(path: &Path, why: &str) -> std::io::Error {
     std::io::Error::other(format!(
-        "error gathering device information while adding custom device \"{}\": no such file or directory",
+        "error gathering device information while adding custom device \"{}\": {why}",
         path.display()
     ))
 }

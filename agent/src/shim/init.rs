@@ -1,14 +1,19 @@
 //! The tiny first process of a container that asked for one (`--init`): passes
 //! signals on to its child, reaps whatever is orphaned, ends as its child does.
 
+use super::executor::reason;
 use super::kernel::{self, Fork};
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+const SHELL: &std::ffi::CStr = c"/bin/sh";
+/// Where `execvp` looks when `PATH` is not set.
+const DEFAULT_PATH: &str = "/bin:/usr/bin";
+
 /// Runs `command`; `docker-init -- COMMAND…`.
 pub(super) fn run(command: &[OsString]) -> ! {
-    let fail = |reason: &str, code: i32| -> ! {
-        eprintln!("docker-init: {reason}");
+    let fail = |why: &str, code: i32| -> ! {
+        eprintln!("docker-init: {why}");
         kernel::exit_now(code)
     };
     let Some(program) = command.first() else {
@@ -36,13 +41,22 @@ pub(super) fn run(command: &[OsString]) -> ! {
                 .iter()
                 .filter_map(|a| CString::new(a.as_bytes()).ok())
                 .collect();
-            let error = kernel::execute(&path, &args, &env);
+            let mut error = kernel::execute(&path, &args, &env);
+            // As `execvp` does, hand a script without `#!` to the shell.
+            if error.raw_os_error() == Some(libc::ENOEXEC) {
+                let script = [SHELL.to_owned(), path].into_iter();
+                let args: Vec<CString> = script.chain(args.into_iter().skip(1)).collect();
+                error = kernel::execute(&SHELL.to_owned(), &args, &env);
+            }
             let code = if error.kind() == std::io::ErrorKind::NotFound {
                 127
             } else {
                 126
             };
-            fail(&format!("exec {}: {error}", program.display()), code)
+            fail(
+                &format!("exec {}: {}", program.display(), reason(&error)),
+                code,
+            )
         }
         Ok(Fork::Parent(child)) => watch(child, &signals),
     }
@@ -54,14 +68,14 @@ fn find(program: &OsString) -> CString {
     if program.as_bytes().contains(&b'/') {
         return text(program.as_bytes());
     }
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    for folder in std::env::split_paths(&folders) {
-        let path = folder.join(program);
-        if rustix::fs::access(&path, rustix::fs::Access::EXEC_OK).is_ok() && path.is_file() {
-            return text(path.as_os_str().as_bytes());
-        }
-    }
-    text(program.as_bytes())
+    let folders = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+    let paths = std::env::split_paths(&folders).map(|folder| folder.join(program));
+    let files: Vec<_> = paths.filter(|path| path.is_file()).collect();
+    let can_run =
+        |path: &&std::path::PathBuf| rustix::fs::access(*path, rustix::fs::Access::EXEC_OK).is_ok();
+    // One that is not executable gives "permission denied"; no path gives "no such file".
+    let found = files.iter().find(can_run).or(files.first());
+    found.map_or_else(CString::default, |path| text(path.as_os_str().as_bytes()))
 }
 
 fn block_all() -> libc::sigset_t {
@@ -75,13 +89,16 @@ fn block_all() -> libc::sigset_t {
 }
 
 fn watch(child: i32, signals: &libc::sigset_t) -> ! {
+    // tini's switch for signalling the child's whole process group.
+    let to_group = std::env::var_os("TINI_KILL_PROCESS_GROUP").is_some();
     loop {
         // SAFETY: the set is initialised and the information is not asked for.
         let signal = unsafe { libc::sigwaitinfo(signals, std::ptr::null_mut()) };
         if signal == libc::SIGCHLD {
             reap(child);
         } else if signal > 0 {
-            let _ = kernel::kill(child, signal);
+            // SAFETY: `kill` takes no pointer.
+            unsafe { libc::kill(if to_group { -child } else { child }, signal) };
         }
     }
 }

@@ -10,7 +10,7 @@ use super::binds::Late;
 use super::executor::{Confined, reason, start_failure};
 use super::verdict::Verdict;
 use super::wire::{ExecSpec, Failure, Launch, Started};
-use super::{binds, cgroup, devices, facts, kernel, overheard, rootfs, shm};
+use super::{binds, cgroup, devices, facts, kernel, mountpoints, overheard, rootfs, shm};
 use crate::error::Error;
 use crate::oci::{self, Plan, seccomp};
 use libcontainer::container::builder::ContainerBuilder;
@@ -20,6 +20,9 @@ use skep_control::model::HostConfig;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+
+/// As in runc, containers do not inherit the agent's umask.
+const UMASK: rustix::fs::Mode = rustix::fs::Mode::from_raw_mode(0o022);
 
 /// Where a shim keeps what lives as long as its container.
 #[derive(Clone, Debug)]
@@ -118,7 +121,7 @@ fn create_failure(tenant: bool, reason: &str) -> Failure {
 /// Why there is no container. libcontainer tells that its root could not be
 /// prepared, or a file of /proc not opened, but not by which mount or sysctl:
 /// the usual mistakes are looked for.
-fn not_made(inputs: &oci::Inputs, root: &Path, reason: &str) -> Failure {
+fn not_made(inputs: &oci::Inputs, reason: &str) -> Failure {
     let host = &inputs.create.host;
     let sysctl = facts::unknown_sysctl(host).filter(|_| reason.contains("subpath in procfs"));
     if let Some(file) = sysctl {
@@ -130,14 +133,15 @@ fn not_made(inputs: &oci::Inputs, root: &Path, reason: &str) -> Failure {
         let reason = format!("invalid tmpfs option \"{option}\" for {target}");
         return create_failure(false, &reason);
     }
-    let wrong = facts::mismatched(inputs, root).filter(|_| reason.contains("rootfs"));
-    let Some(bind) = wrong else {
-        return create_failure(false, reason);
-    };
-    let (source, target) = (bind.source.display(), bind.target.display());
-    let reason = format!("error mounting \"{source}\" to rootfs at \"{target}\": not a directory");
+    create_failure(false, reason)
+}
+
+fn not_prepared(refusal: &mountpoints::Refusal) -> Failure {
+    if !refusal.is_mismatch {
+        return create_failure(false, &refusal.message);
+    }
     // Docker's code for this alone: else what is no folder gives 126.
-    let mut failure = start_failure(false, 127, &reason);
+    let mut failure = start_failure(false, 127, &refusal.message);
     failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
                         Check if the specified host path exists and is the expected type";
     failure
@@ -186,8 +190,9 @@ fn create(
 ) -> Result<Started, Failure> {
     let bundle = Bundle::of(launch);
     let io = |what: &'static str| {
-        move |e: std::io::Error| create_failure(false, &format!("{what}: {e}"))
+        move |e: std::io::Error| create_failure(false, &format!("{what}: {}", reason(&e)))
     };
+    rustix::process::umask(UMASK);
     let mut inputs = launch.inputs.clone();
     binds::pin_parts(&mut inputs.mounts, &bundle.0).map_err(io("cannot access subpath"))?;
     binds::make_way(&bundle.root()).map_err(io("the root file system"))?;
@@ -201,11 +206,9 @@ fn create(
         shm::borrow(ipc, &bundle.shm()).map_err(io("/dev/shm of the other container"))?;
         facts.shm = Some(bundle.shm());
     }
-    let plan = oci::runtime_spec(inputs, &facts).map_err(|e| refused(&e))?;
-    let folder = &inputs.create.config.working_dir;
-    let no_folder = |e: std::io::Error| format!("cannot mkdir: \"{folder}\": {}", reason(&e));
-    facts::make_folder(&bundle.root(), Path::new(folder))
-        .map_err(|e| create_failure(false, &no_folder(e)))?;
+    let mut plan = oci::runtime_spec(inputs, &facts).map_err(|e| refused(&e))?;
+    let late_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)
+        .map_err(|refusal| not_prepared(&refusal))?;
     let filter = write_plan(&bundle, &plan).map_err(io("bundle"))?;
     ends.give_to(plan.user.uid, plan.user.gid);
     let executor = Confined {
@@ -213,6 +216,7 @@ fn create(
         filter,
         capabilities: plan.capabilities.0,
         tenant: false,
+        late_cwd: late_cwd.clone(),
         verdict: verdict.clone(),
     };
     let terminal = inputs.create.config.tty.then(|| bundle.console());
@@ -222,9 +226,12 @@ fn create(
         .as_init(&bundle.0)
         .with_systemd(false)
         .build()
-        .map_err(|e| not_made(inputs, &bundle.root(), &overheard.explain(chain(&e))))?;
+        .map_err(|e| not_made(inputs, &overheard.explain(chain(&e))))?;
     let pid = container.pid().map_or(0, |pid| pid.as_raw());
     binds::mount_late(late, pid).map_err(io("bind mounts"))?;
+    if let Some(cwd) = &late_cwd {
+        make_late_cwd(&bundle, &mut plan, pid, cwd).map_err(io("the working directory"))?;
+    }
     cgroup::limit_pids(&inputs.cgroup_path, &inputs.create.host)
         .map_err(io("limit of processes"))?;
     let mut warnings = plan.warnings;
@@ -242,6 +249,14 @@ fn create(
         warnings,
         ..Started::default()
     })
+}
+
+/// Creates the working directory in a container that waits for its start, and puts it
+/// into the spec for later execs.
+fn make_late_cwd(bundle: &Bundle, plan: &mut Plan, pid: i32, cwd: &Path) -> std::io::Result<()> {
+    facts::make_folder(Path::new(&format!("/proc/{pid}/root")), cwd)?;
+    plan.spec["process"]["cwd"] = cwd.to_string_lossy().into();
+    std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)
 }
 
 /// Whether the spec's permitted set holds more than the process shall keep.
@@ -307,6 +322,8 @@ pub(super) struct Joining<'a> {
     /// The container's first process.
     pub(super) init: i32,
     pub(super) spec: &'a ExecSpec,
+    /// The container's `--group-add`.
+    pub(super) group_add: &'a [String],
     /// Names this exec's files in the bundle.
     pub(super) number: u64,
 }
@@ -351,6 +368,7 @@ impl Joining<'_> {
 
 /// Starts a process in the container; tells `verdict` and ends the process.
 pub(super) fn join(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> ! {
+    rustix::process::umask(UMASK);
     let entered = enter(joining, ends, verdict);
     let _ = std::fs::remove_dir_all(joining.state());
     match entered {
@@ -377,6 +395,7 @@ fn enter(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> Result<i32, Fa
         tty: exec.tty,
         working_dir: &exec.working_dir,
         user: &exec.user,
+        group_add: joining.group_add,
         privileged: exec.privileged,
         available: cgroup::capabilities(),
     };
@@ -405,6 +424,7 @@ fn enter(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> Result<i32, Fa
         capabilities: capabilities.0,
         lent: lent(&serde_json::json!({ "process": process })),
         tenant: true,
+        late_cwd: None,
         verdict: verdict.clone(),
     };
     let terminal = exec.tty.then(|| joining.console());

@@ -40,6 +40,7 @@ mod kernel;
 mod lease;
 mod maker;
 mod monitor;
+mod mountpoints;
 mod overheard;
 mod record;
 mod requests;

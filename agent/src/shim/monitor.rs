@@ -128,6 +128,7 @@ pub(super) struct Monitor {
     pub(super) task_dir: PathBuf,
     pub(super) socket_path: PathBuf,
     pub(super) cgroup: PathBuf,
+    pub(super) group_add: Vec<String>,
     pub(super) started: Started,
     pub(super) stdin_once: bool,
     /// Nobody else dies with the first process: they have to be killed.
@@ -168,6 +169,7 @@ impl Monitor {
             task_dir: launch.task_dir.clone(),
             socket_path: launch.run_dir.join(format!("{}.sock", launch.id)),
             cgroup: launch.inputs.cgroup_path.clone(),
+            group_add: host.group_add.clone(),
             started: started.clone(),
             stdin_once: launch.inputs.create.config.stdin_once,
             shared_pids: !host.pid_mode.is_empty() && host.pid_mode != "private",

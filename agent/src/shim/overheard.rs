@@ -11,6 +11,19 @@ use std::os::unix::net::UnixDatagram;
 /// Bytes of a line that are kept.
 const LINE_BYTES_MAX: usize = 2048;
 
+/// The errnos that creating a container commonly ends in, by libcontainer's name for them.
+const ERRNOS: [(&str, i32); 9] = [
+    ("EACCES", libc::EACCES),
+    ("EBUSY", libc::EBUSY),
+    ("EEXIST", libc::EEXIST),
+    ("EINVAL", libc::EINVAL),
+    ("ENOENT", libc::ENOENT),
+    ("ENOSPC", libc::ENOSPC),
+    ("ENOTDIR", libc::ENOTDIR),
+    ("EPERM", libc::EPERM),
+    ("EROFS", libc::EROFS),
+];
+
 struct Logger(UnixDatagram);
 
 impl Log for Logger {
@@ -50,8 +63,36 @@ impl Overheard {
         let mut line = [0; LINE_BYTES_MAX];
         let length = self.0.as_ref().and_then(|ear| ear.recv(&mut line).ok());
         let line = line.get(..length.unwrap_or(0)).unwrap_or_default();
-        join(error, &String::from_utf8_lossy(line))
+        join(plain(&error), &plain(&String::from_utf8_lossy(line)))
     }
+}
+
+/// Removes Rust's debug output. A structure becomes its first string, which is a
+/// mount's destination or an error's message, and `e=ENOENT` becomes the errno's text.
+fn plain(text: &str) -> String {
+    let (mut flat, mut rest) = (String::new(), text);
+    while let Some((before, inside)) = rest.split_once(" { ") {
+        let mut depth = 1;
+        let end = inside.find(|c| {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            depth == 0
+        });
+        let (fields, after) = inside.split_at(end.unwrap_or(inside.len()));
+        flat += before.trim_end_matches(|c: char| c.is_ascii_alphanumeric());
+        flat += fields.split('"').nth(1).unwrap_or_default();
+        rest = after.get(1..).unwrap_or_default();
+    }
+    flat += rest;
+    let words = flat.split(' ').map(|word| {
+        let value = word.split_once('=').map_or("", |(_, value)| value);
+        let named = ERRNOS.iter().find(|(name, _)| value.contains(name));
+        let text = |errno: i32| super::executor::reason(&std::io::Error::from_raw_os_error(errno));
+        named.map_or_else(
+            || word.to_owned(),
+            |(_, errno)| format!("({})", text(*errno)),
+        )
+    });
+    words.collect::<Vec<_>>().join(" ")
 }
 
 /// Leaves out a line that only repeats the error.
@@ -66,6 +107,14 @@ fn join(error: String, line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn no_rust_structure_reaches_the_user() {
+        let line = r#"failed to mount Mount { destination: "/c", o: Some(X { a: 1 }) }: bad"#;
+        assert_eq!(super::plain(line), "failed to mount /c: bad");
+        let plain = super::plain("failed to chdir e=Nix(EACCES)");
+        assert_eq!(plain, "failed to chdir (permission denied)");
+    }
+
     use super::join;
 
     #[test]

@@ -112,6 +112,7 @@ impl Monitor {
             bundle: &self.bundle,
             init: self.started.pid,
             spec: &spec,
+            group_add: &self.group_add,
             number,
         };
         let start = || -> std::io::Result<(Session, Pending)> {

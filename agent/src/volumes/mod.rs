@@ -140,6 +140,49 @@ impl Volumes {
         Ok(())
     }
 
+    /// Changes a volume's driver options, and unmounts the old device. A plain volume
+    /// that holds files stays as it is, since the mount would hide them.
+    ///
+    /// # Errors
+    /// `is_busy`: another container is between mounting it and starting.
+    pub(crate) fn set_options(
+        &self,
+        name: &str,
+        options: &Labels,
+        is_busy: impl FnOnce() -> bool,
+    ) -> Result<()> {
+        let (path, turn) = (self.path(name), self.turn(name));
+        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut volume = self.get(name)?;
+        if volume.options == *options {
+            return Ok(());
+        }
+        DeviceMount::parse(options).map_err(|e| e.within(format!("volume {name}")))?;
+        if volume.options.is_empty()
+            && fs::read_dir(&path).is_ok_and(|mut all| all.next().is_some())
+        {
+            log::warn!(
+                "volume {name} holds files, so its new driver options are ignored: remove it to apply them"
+            );
+            return Ok(());
+        }
+        if is_busy() {
+            return Err(Error::conflict(format!(
+                "volume {name}: another container is starting with other driver options: try again"
+            )));
+        }
+        unmount(&path)?;
+        volume.options.clone_from(options);
+        disk::write_record(
+            &self.root.join(name).join(RECORD),
+            &volume,
+            Durability::Synced,
+        )?;
+        log::info!("volume {name} has new driver options");
+        self.state().volumes.insert(name.to_owned(), volume);
+        Ok(())
+    }
+
     /// The volume of that name.
     pub(crate) fn get(&self, name: &str) -> Result<Volume> {
         self.state()

@@ -22,12 +22,14 @@ pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
     let platform = Some(call.query.text("platform").to_owned()).filter(|p| !p.is_empty());
     let body: Value = call.json().await?;
+    let facts = call.node.facts().await;
+    let mut warnings = crate::api::ignored::of_container(&body, facts.cgroup_version);
     let mut create = parse(body)?;
     if call.version < AUTO_REMOVE_SINCE {
         create.host.auto_remove = false;
     }
-    let facts = call.node.facts().await;
-    let mut warnings = complete(&mut create, &facts)?;
+    warnings.extend(complete(&mut create, &facts)?);
+    warnings.extend(other_volume_options(&call.node, &create.host).await);
     if platform.is_none() {
         warnings.extend(foreign(&call.node, &create.config.image).await);
     }
@@ -35,6 +37,31 @@ pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let id = call.node.container_create(&name, create, platform).await?;
     attach::join(&call.node, &id, wishes).await?;
     Ok(reply::created(&json!({"Id": id, "Warnings": warnings})))
+}
+
+/// Warns of existing volumes whose driver options differ from those of the mount.
+async fn other_volume_options<B: Backend>(node: &B, host: &HostConfig) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for mount in &host.mounts {
+        let driver = mount
+            .volume_options
+            .as_ref()
+            .and_then(|of| of.driver_config.as_ref());
+        let Some(driver) = driver.filter(|of| !of.options.is_empty()) else {
+            continue;
+        };
+        let name = &mount.source;
+        if node
+            .volume(name)
+            .await
+            .is_ok_and(|of| of.options != driver.options)
+        {
+            warnings.push(format!(
+                "volume {name} exists with other driver options, and keeps them: remove it to apply these"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Docker's warning when the image is for another kind of machine. An unknown
@@ -121,6 +148,10 @@ fn complete(create: &mut ContainerCreate, facts: &NodeFacts) -> Result<Vec<Strin
     check_process(config)?;
     let mut warnings = validate::host(config, host)?;
     warnings.extend(validate::checked_resources(host, facts)?);
+    warnings.extend(crate::oci::check_security(&host.security_opt)?);
+    for endpoint in networking.endpoints_config.values() {
+        warnings.extend(crate::backend::endpoint_options::check(endpoint)?);
+    }
     defaults(host, facts);
     normalize_ports(config, host)?;
     Ok(warnings)

@@ -139,8 +139,16 @@ fn omit_null(mut object: Value, names: &[&str]) -> Value {
 }
 
 fn host_json(host: &HostConfig) -> Value {
+    // Docker's Go client cannot decode an interface's name as `HostIp`. The interface's
+    // addresses are in `NetworkSettings.Ports`.
+    let mut host = host.clone();
+    for binding in host.port_bindings.values_mut().flatten() {
+        if skep_control::model::interface(&binding.host_ip).is_some() {
+            binding.host_ip.clear();
+        }
+    }
     let value = omit_empty(
-        value_of(host),
+        value_of(&host),
         &["Annotations", "StorageOpt", "Tmpfs", "Sysctls", "Mounts"],
     );
     let mut value = omit_null(value, &["Init"]);

@@ -132,6 +132,7 @@ pub(in crate::api) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
         tty: false,
         timestamps: query.flag("timestamps"),
         details: query.flag("details"),
+        prefixes_pieces: false,
     };
     Ok((log, style))
 }

@@ -43,14 +43,9 @@ pub(super) fn host(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
             host.runtime
         )));
     }
-    if !matches!(
-        host.log_config.kind.as_str(),
-        "" | "json-file" | "local" | "none" | "journald" | "syslog"
-    ) {
-        return Err(Error::invalid(format!(
-            "error looking up logging plugin {0}: plugin \"{0}\" not found",
-            host.log_config.kind
-        )));
+    let driver = host.log_config.kind.as_str();
+    if !driver.is_empty() && !crate::backend::LOG_DRIVERS.contains(&driver) {
+        return Err(crate::backend::unknown_log_driver(driver));
     }
     absent(host)?;
     modes(host)?;

@@ -44,10 +44,11 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
         ));
     }
     let named = resolve(&node, reference.familiar(), login.clone()).await;
-    let (named, is_elsewhere) = named.map_err(|(absent, registry)| match registry {
+    let resolved = named.map_err(|(absent, registry)| match registry {
         Some(why) => Error::not_found(format!("{absent}: {why}")),
         None => absent,
     })?;
+    let (named, is_elsewhere) = (resolved.image, resolved.is_only_in_registry);
     let platforms = named.platforms.iter().map(|of| model::Platform {
         architecture: of.architecture.clone(),
         os: of.os.clone(),

@@ -1,7 +1,7 @@
 //! What registries are asked: `pull`, `push`, `login`, and what a name means.
 //!
-//! `pull` asks the registry first. When that does not answer, it is content with
-//! what this node has, or else another one. What a name means is asked of the
+//! `pull` asks the registry first. If that is unreachable, it keeps this node's copy
+//! and says so, or takes another node's. What a name means is asked of the
 //! nodes first, so that a service can be made where there is no registry.
 
 use super::transfer::{bar, lines};
@@ -12,7 +12,7 @@ use crate::api::router::Router;
 use crate::backend::Backend;
 use crate::error::{Error, Kind, Result};
 use serde_json::{Value, json};
-use skep_images::registry::{Login, Pulled, Pushed, Step, Transfer};
+use skep_images::registry::{Failure, Login, Pulled, Pushed, Step, Transfer};
 use skep_images::{Digest, Distribution, Platform, Reference, Store};
 use smol::channel::{Receiver, bounded};
 use smol::future::{or, pending};
@@ -53,9 +53,18 @@ async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     ))
 }
 
-/// Where a name leads, and whether only its registry has that. A registry is asked
-/// about what no node has, and about what nodes have only as its copy: that one is
-/// taken when it does not answer.
+/// What a name resolves to.
+pub(super) struct Resolved {
+    pub(super) image: Distribution,
+    /// No node has it yet.
+    pub(super) is_only_in_registry: bool,
+    /// Why it is the nodes' copy, which may be outdated.
+    pub(super) warning: Option<String>,
+}
+
+/// Resolves a name. The registry is asked if no node has the image, or the nodes have
+/// it only as a copy of the registry's. That copy is used unless the registry fails
+/// with a rate limit, a server error or a TLS error: Docker's client shows only errors.
 ///
 /// # Errors
 /// The nodes', and the registry's if it was asked.
@@ -63,39 +72,62 @@ pub(super) async fn resolve<B: Backend>(
     node: &B,
     name: String,
     login: Option<Login>,
-) -> std::result::Result<(Distribution, bool), (Error, Option<Error>)> {
+) -> std::result::Result<Resolved, (Error, Option<Error>)> {
+    let on_nodes = |image, warning| Resolved {
+        image,
+        is_only_in_registry: false,
+        warning,
+    };
     let here = match node.image_named(&name).await {
-        Ok(here) if !here.is_cached => return Ok((here, false)),
+        Ok(here) if !here.is_cached => return Ok(on_nodes(here, None)),
         Err(error) if !matches!(error.kind, Kind::NotFound | Kind::Unavailable) => {
             return Err((error, None));
         }
         here => here,
     };
-    let there = ask(node, move |store| store.ask_registry(&name, login.as_ref()));
-    match (here, there.await) {
+    let asked = name.clone();
+    let there = ask(node, move |store| {
+        Ok(store.try_ask_registry(&asked, login.as_ref()))
+    });
+    match (here, there.await.map_err(|error| (error, None))?) {
         (Ok(here), Ok(there)) if here.descriptor.digest == there.descriptor.digest => {
-            Ok((here, false))
+            Ok(on_nodes(here, None))
         }
-        (_, Ok(there)) => Ok((there, true)),
-        (Ok(here), Err(_)) => Ok((here, false)),
-        (Err(absent), Err(why)) => Err((absent, Some(why))),
+        (_, Ok(there)) => Ok(Resolved {
+            is_only_in_registry: true,
+            ..on_nodes(there, None)
+        }),
+        (Ok(_), Err(why)) if is_fault(&why) => Err((why.error.into(), None)),
+        (Ok(here), Err(why)) => {
+            let why = why.error;
+            let warning =
+                format!("image {name}: using the swarm's copy, which may be outdated: {why}");
+            Ok(on_nodes(here, Some(warning)))
+        }
+        (Err(absent), Err(why)) => Err((absent, Some(why.error.into()))),
     }
+}
+
+/// Whether the registry responded with a rate limit, a server error or bad TLS.
+fn is_fault(failure: &Failure) -> bool {
+    failure.error.kind == skep_images::Kind::Internal && !failure.is_unreachable
 }
 
 async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (name, login) = (call.param("name").to_owned(), call.login()?);
     // Beyond Docker: for who takes the image's blobs from here.
-    let told = if call.query.flag("local") {
-        call.node.image_named(&name).await?
+    let (image, warning) = if call.query.flag("local") {
+        (call.node.image_named(&name).await?, None)
     } else {
-        let told = resolve(&call.node, name, login).await;
-        told.map_err(|(absent, registry)| registry.unwrap_or(absent))?
-            .0
+        let resolved = resolve(&call.node, name, login).await;
+        let resolved = resolved.map_err(|(absent, registry)| registry.unwrap_or(absent))?;
+        (resolved.image, resolved.warning)
     };
-    Ok(reply::json(&json!({
-        "Descriptor": told.descriptor,
-        "Platforms": told.platforms,
-    })))
+    let mut body = json!({"Descriptor": image.descriptor, "Platforms": image.platforms});
+    if let Some(warning) = warning {
+        body["Warning"] = warning.into();
+    }
+    Ok(reply::json(&body))
 }
 
 /// `POST /images/create?fromImage=…`
@@ -110,7 +142,7 @@ pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
         let wants_all = reference.tag.is_none() && reference.digest.is_none();
         let names = match wants_all {
             false => vec![reference],
-            true => tags(&store, &reference, login.as_ref())?,
+            true => tags(&store, &reference, login.as_ref(), say)?,
         };
         for reference in names {
             pull_one(&node, &reference, platform.as_ref(), login.as_ref(), say)?;
@@ -122,11 +154,19 @@ pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
     .await
 }
 
-/// Every name of a repository; the one here, if there is nobody to ask.
-fn tags(store: &Store, reference: &Reference, login: Option<&Login>) -> Result<Vec<Reference>> {
-    let known = store.registries().tags(reference, login);
-    match known {
-        Err(_) if store.resolve(&reference.to_string(), None).is_ok() => {
+/// Lists the repository's names. If that fails and this node has `latest`, it
+/// returns that name, so that [`pull_one`] reports the registry's state.
+fn tags(
+    store: &Store,
+    reference: &Reference,
+    login: Option<&Login>,
+    say: &mut dyn FnMut(Value) -> bool,
+) -> Result<Vec<Reference>> {
+    match store.registries().tags(reference, login) {
+        Err(why) if store.resolve(&reference.to_string(), None).is_ok() => {
+            say(
+                json!({"status": format!("Cannot list the tags, so only latest is pulled: {why}")}),
+            );
             Ok(vec![reference.clone().tagged()])
         }
         known => known.map_err(refused),
@@ -152,67 +192,65 @@ fn pull_one<B: Backend>(
             false => Err(gone()),
         }
     };
-    let pulled = store.pull(&name, platform, login, &mut hear);
-    let pulled = match pulled {
-        Err(e) if !has_begun.get() => unreached(node, &name, platform, e, &mut hear)?,
-        pulled => pulled.map_err(refused)?,
+    let familiar = reference.familiar();
+    let (target, status) = match store.try_pull(&name, platform, login, &mut hear) {
+        Ok(Pulled {
+            target,
+            is_new: true,
+            ..
+        }) => (target, format!("Downloaded newer image for {familiar}")),
+        Ok(Pulled { target, .. }) => (target, format!("Image is up to date for {familiar}")),
+        Err(why) if has_begun.get() => return Err(refused(why.error)),
+        Err(why) => match store.resolve(&name, platform) {
+            Ok(_) if !why.is_unreachable => return Err(refused(why.error)),
+            Ok(image) => {
+                let why = why.error;
+                let status =
+                    format!("Registry unreachable, kept the local image for {familiar}: {why}");
+                (image.target.digest, status)
+            }
+            Err(_) => {
+                let target = from_other_nodes(node, &name, platform, &why, &mut hear)?;
+                let why = why.error;
+                let status = format!(
+                    "Downloaded newer image for {familiar} from another node, not the registry: {why}"
+                );
+                (target, status)
+            }
+        },
     };
     if !has_begun.get() {
         say(title);
     }
-    say(json!({"status": format!("Digest: {}", pulled.target)}));
-    let status = match pulled.is_new {
-        true => "Downloaded newer image",
-        false => "Image is up to date",
-    };
-    say(json!({"status": format!("Status: {status} for {}", reference.familiar())}));
+    say(json!({"status": format!("Digest: {target}")}));
+    say(json!({"status": format!("Status: {status}")}));
     Ok(())
 }
 
-/// Without its registry an image is what this node has, else what another one
-/// has. A registry that refuses has the last word on what is here already.
-fn unreached<B: Backend>(
+/// Takes an image that the registry did not deliver from another node.
+fn from_other_nodes<B: Backend>(
     node: &B,
     name: &str,
     platform: Option<&Platform>,
-    why: skep_images::Error,
+    why: &Failure,
     hear: &mut skep_images::registry::Progress<'_>,
-) -> Result<Pulled> {
-    let is_silent = why.kind == skep_images::Kind::Internal;
-    let found = |is_new| {
-        let image = node.images().resolve(name, platform).ok()?;
-        log::info!("pull of {name}: {why}; it is the one of this swarm");
-        Some(Pulled {
-            target: image.target.digest,
-            is_new,
-            was_brought: true,
-        })
-    };
-    if !is_silent && node.images().resolve(name, platform).is_ok() {
-        return Err(refused(why));
-    }
-    if is_silent && let Some(pulled) = found(false) {
-        return Ok(pulled);
-    }
+) -> Result<Digest> {
     let (to, moves) = bounded(1);
     let brought = node.image_bring(name, platform.cloned(), to);
     let absent = match smol::block_on(heard(brought, moves, hear)) {
-        Ok(()) => match found(true) {
-            Some(pulled) => return Ok(pulled),
-            None => format!("No such image: {name}"),
+        Ok(()) => match node.images().resolve(name, platform) {
+            Ok(image) => return Ok(image.target.digest),
+            Err(_) => format!("No such image: {name}"),
         },
         // Perhaps others have it, and it does not fit here.
         Err(e) => e.message,
     };
-    Err(match is_silent {
-        true => Error {
-            kind: Kind::Internal,
-            message: format!(
-                "{why}; {absent}; without a registry images come by \"load\" and \
-                 \"bundle deploy\""
-            ),
-        },
-        false => refused(why),
+    Err(match why.is_unreachable {
+        true => Error::internal(format!(
+            "{}; {absent}; without a registry images come by \"load\" and \"bundle deploy\"",
+            why.error
+        )),
+        false => refused(why.error.clone()),
     })
 }
 

@@ -51,14 +51,40 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::json_list(services))
 }
 
+/// Reads a request's spec, with warnings of what its tasks will ignore or fail on.
+async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<String>)> {
+    let body: Value = call.json().await?;
+    let mut warnings = crate::api::ignored::of_service(&body);
+    let spec: ServiceSpec = crate::api::call::from_value(body)?;
+    let driver = spec
+        .task_template
+        .log_driver
+        .as_ref()
+        .map_or("", |of| &of.name);
+    if !driver.is_empty() && !crate::backend::LOG_DRIVERS.contains(&driver) {
+        let error = crate::backend::unknown_log_driver(driver);
+        warnings.push(format!("every task will be rejected: {error}"));
+    }
+    for network in &spec.task_template.networks {
+        warnings.extend(crate::backend::endpoint_options::check(
+            &skep_control::model::EndpointSettings {
+                driver_opts: network.driver_opts.clone(),
+                ..Default::default()
+            },
+        )?);
+    }
+    Ok((spec, warnings))
+}
+
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let spec: ServiceSpec = call.json().await?;
+    let (spec, mut warnings) = read_spec(&mut call).await?;
     image_reference(&spec)?;
     let image = spec.task_template.container_spec.image.clone();
     let request = Request::ServiceCreate(Box::new(canonical(spec)));
     let request = with_login(&call, &image, request)?;
     match call.node.request(request).await? {
-        Answer::Service { id, warnings } => {
+        Answer::Service { id, warnings: more } => {
+            warnings.extend(more);
             let value = json!({"ID": id, "Warnings": warnings});
             Ok(reply::created(&reply::omit_empty(value, &["Warnings"])))
         }
@@ -134,7 +160,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
             )));
         }
     };
-    let spec: ServiceSpec = call.json().await?;
+    let (spec, mut warnings) = read_spec(&mut call).await?;
     if !rollback {
         image_reference(&spec)?;
     }
@@ -151,10 +177,9 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         rollback,
     };
     let request = with_login(&call, &image, request)?;
-    let warnings = match call.node.request(request).await? {
-        Answer::Service { warnings, .. } => warnings,
-        _ => Vec::new(),
-    };
+    if let Answer::Service { warnings: more, .. } = call.node.request(request).await? {
+        warnings.extend(more);
+    }
     let warnings = (!warnings.is_empty()).then_some(warnings);
     Ok(reply::json(&json!({"Warnings": warnings})))
 }

@@ -71,6 +71,13 @@ pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
             task.entry("Runtime").or_insert_with(|| "container".into());
         }
         members.insert("TaskTemplate".into(), task);
+        if let Some(endpoint) = &spec.endpoint_spec {
+            // Traefik routes to the virtual IP only if the mode says so.
+            let mode = Some(endpoint.mode.as_str()).filter(|mode| !mode.is_empty());
+            let ports: Vec<Value> = endpoint.ports.iter().map(port_json).collect();
+            let endpoint = json!({"Mode": mode.unwrap_or("vip"), "Ports": ports});
+            members.insert("EndpointSpec".into(), without_empty(endpoint));
+        }
         for name in ["UpdateConfig", "RollbackConfig"] {
             if let Some(config) = members.get_mut(name).and_then(Value::as_object_mut) {
                 config.entry("Order").or_insert_with(|| "stop-first".into());
@@ -99,6 +106,28 @@ fn update_numbers(config: &mut Map<String, Value>) {
 
 pub(super) fn task_json(task: &TaskSpec) -> Value {
     let mut value = without_empty(value_of(task));
+    // In Swarm these are enumerations and numbers, which always have a value. The
+    // planner takes them as equal to their absence.
+    let fill = |object: Option<&mut Value>, name: &str, default: Value| {
+        if let Some(members) = object.and_then(Value::as_object_mut) {
+            members.entry(name).or_insert(default);
+        }
+    };
+    fill(value.get_mut("RestartPolicy"), "Condition", json!("any"));
+    fill(value.get_mut("RestartPolicy"), "MaxAttempts", json!(0));
+    fill(
+        value.pointer_mut("/ContainerSpec/Privileges/Seccomp"),
+        "Mode",
+        json!("default"),
+    );
+    let mounts = value.pointer_mut("/ContainerSpec/Mounts");
+    for mount in mounts.and_then(Value::as_array_mut).into_iter().flatten() {
+        fill(
+            mount.get_mut("BindOptions"),
+            "Propagation",
+            json!("rprivate"),
+        );
+    }
     if let Some(members) = value
         .get_mut("ContainerSpec")
         .and_then(Value::as_object_mut)

@@ -13,7 +13,7 @@ use skep_control::compose::{self, FILE_BYTES_MAX, Loaded};
 use skep_control::model::{FileKind, PUBLISH_LABEL};
 use skep_images::Platform;
 use skep_images::bundle::{Archive, Bundle, Recipe, SecretKey, Source, create};
-use skep_images::registry::{Login, Registries, Remote};
+use skep_images::registry::{Login, Proxies, Registries, Remote};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -182,6 +182,7 @@ fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn So
             None if text == "registry" => {
                 let mirrors = inv.flags.list("registry-mirror");
                 let registries = Registries::new(mirrors, inv.flags.list("insecure-registry"))?;
+                let registries = registries.with_proxies(Proxies::from_environment());
                 return Ok(Box::new(Remote::new(registries, &login)));
             }
             _ => text,

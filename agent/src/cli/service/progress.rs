@@ -28,8 +28,8 @@ const STEPS: i64 = 9;
 const JOB_STEPS: i64 = 10;
 /// Width of the longest state, `preparing`, that a bar stands beside.
 const STATE_WIDTH: usize = 9;
-/// An error is cut to this many characters.
-const ERROR_WIDTH: usize = 75;
+/// What precedes the cause in the error of a container that did not start.
+const START_FAILURE: &str = "unable to start container process: ";
 
 /// States in the order a task goes through them; terminal ones after running.
 fn step(state: &str) -> i64 {
@@ -388,10 +388,11 @@ impl Progress {
         }
         let (state, error) = (task.text("Status.State"), task.text("Status.Err"));
         if !error.is_empty() {
-            let error = error.replace('\n', " ");
-            return self
-                .screen
-                .show(id, &super::super::format::ellipsis(&error, ERROR_WIDTH));
+            // The cause comes last, after Docker's chain of "failed to".
+            let cause = error.rsplit(START_FAILURE).next().unwrap_or(error);
+            let cause = cause.trim_end_matches(": unknown").replace('\n', " ");
+            let line = self.screen.fitted(id, &cause);
+            return self.screen.show(id, &line);
         }
         let over = is_terminal(task.text("DesiredState")) || is_terminal(state);
         if over && steps == STEPS {

@@ -28,6 +28,17 @@ impl Screen {
         }
     }
 
+    /// Cuts a text to one line of the terminal, so that it can be replaced.
+    pub(super) fn fitted(&self, id: &str, text: &str) -> String {
+        match terminal::size().filter(|(_, columns)| self.terminal && *columns > 0) {
+            Some((_, columns)) => super::super::format::ellipsis(
+                text,
+                usize::from(columns).saturating_sub(id.len() + 3).max(1),
+            ),
+            None => text.to_owned(),
+        }
+    }
+
     /// Shows a line under an id.
     pub(super) fn show(&mut self, id: &str, text: &str) -> Outcome {
         if self.quiet {

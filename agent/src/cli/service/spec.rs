@@ -272,6 +272,7 @@ pub(in crate::cli) fn pin_image(
             "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
         ));
     };
+    let warning = Some(distribution.text("Warning").to_owned()).filter(|of| !of.is_empty());
     let digest = distribution.text("Descriptor.digest");
     if !digest.is_empty() && !image.contains('@') {
         container.set("Image", format!("{image}@{digest}"));
@@ -294,5 +295,5 @@ pub(in crate::cli) fn pin_image(
         spec.at_mut("TaskTemplate.Placement")
             .set("Platforms", Value::List(platforms));
     }
-    None
+    warning
 }

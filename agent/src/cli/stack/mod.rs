@@ -22,7 +22,8 @@ use std::path::Path;
 
 /// The files that make a stack, for every command that takes them.
 pub(super) const FILES: &str = "\
-c compose-file list Path to a stack file, or - for standard input; later files are laid over earlier ones
+c compose-file list Path to a stack file, or - for standard input; later files override earlier ones (default: compose.yaml)
+f file list Same as --compose-file
 . profile list Take in the services of this profile, too";
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -110,8 +111,35 @@ fn ignored(found: &Ineffective) -> Vec<String> {
 
 /// What a command's flags name.
 fn load_named(inv: &Invocation, interpolates: bool) -> Outcome<Loaded> {
-    let (files, profiles) = (inv.flags.list("compose-file"), inv.flags.list("profile"));
-    load(files, profiles, interpolates)
+    let mut files = [inv.flags.list("compose-file"), inv.flags.list("file")].concat();
+    if files.is_empty() {
+        files = default_files();
+        if !files.is_empty() {
+            exit::warn(&format!("Using {}", files.join(", ")));
+        }
+    }
+    load(&files, inv.flags.list("profile"), interpolates)
+}
+
+/// The files that Compose reads when none is named: those of `COMPOSE_FILE`, else the
+/// current directory's Compose file and its override file.
+fn default_files() -> Vec<String> {
+    if let Some(named) = std::env::var("COMPOSE_FILE")
+        .ok()
+        .filter(|of| !of.is_empty())
+    {
+        return named.split(':').map(str::to_owned).collect();
+    }
+    let find = |infix: &str| {
+        let stems = ["compose", "docker-compose"].into_iter();
+        let mut names =
+            stems.flat_map(|stem| ["yaml", "yml"].map(|end| format!("{stem}{infix}.{end}")));
+        names.find(|name| Path::new(name).is_file())
+    };
+    let Some(main) = find("") else {
+        return Vec::new();
+    };
+    [main].into_iter().chain(find(".override")).collect()
 }
 
 /// Reads the files, and what they need, into one stack; says what is worth a
@@ -141,23 +169,26 @@ pub(super) fn load(paths: &[String], profiles: &[String], interpolates: bool) ->
     let dot_env = format!("{}/.env", surroundings.folder);
     if Path::new(&dot_env).is_file() {
         let refused = |problem: compose::Problem| Exit::failure(problem.to_string());
-        surroundings
-            .add_dot_env(&read(&dot_env)?)
-            .map_err(refused)?;
+        for warning in surroundings
+            .read_dot_env(&read(&dot_env)?)
+            .map_err(refused)?
+        {
+            exit::warn(&format!("WARNING: {warning}"));
+        }
     }
     let profiles = profiles.join(",");
     if !profiles.is_empty() {
         let active = surroundings.environment.entry(PROFILES.to_owned());
         *active.or_default() += &format!(",{profiles}");
     }
-    let mut fetch = |path: &str| bytes_of(path).and_then(text_of);
+    let mut fetch = |path: &str| text_of(path);
     let files = compose::with_included(files, &surroundings, &mut fetch);
     let draft = files.and_then(|files| compose::read(&files, surroundings));
     let loaded = draft.and_then(|draft| {
         let texts: BTreeMap<_, _> = draft
             .named_files()
             .map(|path| {
-                let text = bytes_of(&path).and_then(text_of);
+                let text = text_of(&path);
                 (path, text)
             })
             .collect();
@@ -180,9 +211,9 @@ fn folder_of(path: &str) -> Outcome<String> {
 fn read(path: &str) -> Outcome<File> {
     let (name, text) = match path {
         "-" => ("standard input", bounded(io::stdin())),
-        path => (path, bytes_of(path)),
+        path => (path, text_of(path)),
     };
-    match text.and_then(text_of) {
+    match text {
         Ok(text) => Ok(File {
             name: name.to_owned(),
             text,
@@ -192,26 +223,25 @@ fn read(path: &str) -> Outcome<File> {
     }
 }
 
-fn bytes_of(path: &str) -> Result<Vec<u8>, String> {
+fn text_of(path: &str) -> Result<String, String> {
     std::fs::File::open(path)
         .map_err(|e| files::error_text(&e))
         .and_then(bounded)
 }
 
-/// Reads no more than shows that it is too much.
-fn bounded(from: impl Read) -> Result<Vec<u8>, String> {
+/// Reads and decodes a text of at most [`FILE_BYTES_MAX`] bytes.
+fn bounded(from: impl Read) -> Result<String, String> {
     let mut bytes = Vec::new();
     from.take(FILE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|e| files::error_text(&e))?;
-    Ok(bytes)
-}
-
-fn text_of(bytes: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(bytes).map_err(|e| {
-        let at = e.utf8_error().valid_up_to();
-        format!("not a text: byte {at} is not UTF-8")
-    })
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!(
+            "a stack file or env file has at most {FILE_BYTES_MAX} bytes: keep data in files \
+             that the stack names under configs or secrets"
+        ));
+    }
+    Ok(compose::decode(&bytes))
 }
 
 #[cfg(test)]

@@ -62,7 +62,16 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(request: JoinRequest) -> Result<Self> {
+    fn of(mut request: JoinRequest) -> Result<Self> {
+        let own = [&mut request.listen_addr, &mut request.advertise_addr];
+        for address in request.remote_addrs.iter_mut().chain(own) {
+            *address = address.trim().to_owned();
+            if address.contains(|c: char| c.is_whitespace() || c == '/') {
+                return Err(Error::invalid(format!(
+                    "invalid address {address:?}: write HOST or HOST:PORT"
+                )));
+            }
+        }
         if request.remote_addrs.is_empty() {
             return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
         }

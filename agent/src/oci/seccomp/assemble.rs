@@ -8,7 +8,9 @@
 //! A tree splits the range of call numbers in halves down to runs of calls
 //! with the same answer: some eight comparisons a call, whatever the list.
 
-use super::{Arch, Condition, KILL_PROCESS, Profile, Rule, Test, calls};
+use super::{
+    ALLOW, Arch, Condition, ENOSYS, ERRNO, KILL_PROCESS, LOG, Profile, Rule, TRACE, Test, calls,
+};
 use std::collections::BTreeMap;
 
 /// `struct sock_filter`.
@@ -36,6 +38,13 @@ const ARGS: u32 = 16;
 
 /// What tells an x32 call from an x86_64 one.
 const X32_BIT: u32 = 0x4000_0000;
+
+/// Where the calls start that only x32, or only ARM, has. Their numbers say nothing
+/// of their age.
+const X32_OWN_CALLS: u32 = 512;
+const ARM_OWN_CALLS: u32 = 0xf_0000;
+/// The action of a `SECCOMP_RET_*` value, without its data.
+const ACTION_MASK: u32 = 0xffff_0000;
 
 /// Jumps whose target is known when their block is complete.
 const TO_FAIL: u8 = 255;
@@ -90,10 +99,25 @@ fn tree(profile: &Profile, arch: Arch) -> Vec<Instruction> {
             by_number.entry(*number).or_default().push(rule);
         }
     }
-    let default = vec![statement(RETURN, profile.default)];
+    // As in runc, a call that is newer than the profile fails with ENOSYS, so that
+    // C libraries fall back to an older one.
+    let own_from = if arch == Arch::X32 {
+        X32_OWN_CALLS
+    } else {
+        ARM_OWN_CALLS
+    };
+    let newest = by_number
+        .range(..own_from)
+        .next_back()
+        .map(|(number, _)| *number);
+    let denies = ![ALLOW, LOG, TRACE].contains(&(profile.default & ACTION_MASK));
+    let unnamed = |number: u32| match denies && newest.is_some_and(|newest| number > newest) {
+        true => vec![statement(RETURN, ERRNO | ENOSYS)],
+        false => vec![statement(RETURN, profile.default)],
+    };
     let mut runs = vec![Run {
         first: 0,
-        code: default.clone(),
+        code: unnamed(0),
     }];
     let mut start = |first: u32, code: Vec<Instruction>| match runs.last_mut() {
         Some(last) if last.code == code => {}
@@ -103,7 +127,7 @@ fn tree(profile: &Profile, arch: Arch) -> Vec<Instruction> {
     for (number, rules) in &by_number {
         start(*number, answer(rules, profile.default));
         if !by_number.contains_key(&(number + 1)) {
-            start(number + 1, default.clone());
+            start(number + 1, unnamed(number + 1));
         }
     }
     split(&runs)

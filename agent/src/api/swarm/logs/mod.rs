@@ -162,6 +162,7 @@ async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
     };
     let style = LogStyle {
         tty: known.tty,
+        prefixes_pieces: true,
         ..style
     };
     let lines = match (query.follow, noun) {
@@ -193,8 +194,9 @@ async fn of_container<B: Backend>(call: Call<B>) -> Result<Reply> {
         tty: false,
         timestamps: true,
         details: true,
+        prefixes_pieces: true,
     };
-    let lines = call.node.logs(call.param("id"), query).await?;
+    let lines = crate::api::stream::whole_lines(call.node.logs(call.param("id"), query).await?);
     Ok(log_reply(lines, style, call.version))
 }
 

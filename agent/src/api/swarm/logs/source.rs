@@ -222,6 +222,7 @@ mod tests {
         let style = LogStyle {
             tty: false,
             timestamps: true,
+            prefixes_pieces: true,
             details: true,
         };
         let bytes: Vec<u8> = sent()

@@ -71,7 +71,7 @@ impl Swarm {
                 true if asked.is_empty() => absent,
                 true => format!("{absent}: no other node that is up has it"),
                 // It may know one: workers hear only of what they are to run.
-                false => format!("{absent}: no manager names a node that has it"),
+                false => format!("{absent}: this worker may take only the images of its tasks from other nodes; pull or load it here, or prefetch it"),
             };
             Error::not_found(message)
         })

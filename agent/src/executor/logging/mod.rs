@@ -2,6 +2,8 @@
 //! line is labelled with, and which log server gets it too. Drivers, options
 //! and refusals are Docker's.
 
+mod gelf;
+
 use super::record::Record;
 use crate::error::{Error, Result};
 use crate::logs::{Dialect, Form, Options, Place, Remote, Syslog, Trust};
@@ -72,17 +74,14 @@ pub(super) fn ring(config: &LogConfig) -> Result<Options> {
         "local" => &[RING],
         "journald" => &[CHOSEN, CACHE],
         "syslog" => &[CHOSEN, CACHE, SYSLOG],
+        "gelf" => &[CHOSEN, CACHE, gelf::OPTIONS],
         "none" => {
             return Ok(Options {
                 max_size: 0,
                 ..Options::default()
             });
         }
-        other => {
-            return Err(Error::invalid(format!(
-                "error looking up logging plugin {other}: plugin \"{other}\" not found"
-            )));
-        }
+        other => return Err(crate::backend::unknown_log_driver(other)),
     };
     buffer(&config.config)?;
     let of_mode = ["mode", "max-buffer-size"];
@@ -97,6 +96,9 @@ pub(super) fn ring(config: &LogConfig) -> Result<Options> {
         address(&config.config)?;
         facility(&config.config)?;
         dialect(&config.config)?;
+    }
+    if kind == "gelf" {
+        gelf::Settings::parse(&config.config)?;
     }
     sizes(&config.config)
 }
@@ -174,18 +176,22 @@ fn buffer(options: &Labels) -> Result<(usize, bool)> {
 ///
 /// # Errors
 /// Docker's when there is none: the container does not start then.
-pub(super) fn open(record: &Record) -> Result<Options> {
+pub(super) fn open(record: &Record, json_log: Option<PathBuf>) -> Result<Options> {
     let config = &record.create.host.log_config;
     let mut options = ring(config)?;
     let kind = config.kind.as_str();
-    if !matches!(kind, "journald" | "syslog") {
+    if json_log.is_none() && !matches!(kind, "journald" | "syslog" | "gelf") {
         return Ok(options);
     }
     let failed =
         |why: String| Error::internal(format!("failed to initialize logging driver: {why}"));
     let tag = tag(record, "{{.ID}}").map_err(failed)?;
-    let (place, form) = match kind {
-        "journald" => (
+    let (place, form) = match (kind, json_log) {
+        (_, Some(path)) => (Place::File(path), Form::Json(attributes(record))),
+        ("gelf", _) => gelf::Settings::parse(&config.config)?
+            .open(record, tag)
+            .map_err(failed)?,
+        ("journald", _) => (
             journal().map_err(failed)?,
             Form::Journal(fields(record, &tag)),
         ),

@@ -1,0 +1,15 @@
+//! The log and network drivers of a node.
+
+use crate::error::Error;
+
+pub(crate) const NETWORK_DRIVERS: [&str; 5] = ["bridge", "host", "macvlan", "null", "overlay"];
+pub(crate) const LOG_DRIVERS: [&str; 6] =
+    ["gelf", "journald", "json-file", "local", "none", "syslog"];
+
+/// Docker's error for another driver, with the alternatives.
+pub(crate) fn unknown_log_driver(name: &str) -> Error {
+    Error::invalid(format!(
+        "error looking up logging plugin {name}: plugin \"{name}\" not found: use one of {}",
+        LOG_DRIVERS.join(", ")
+    ))
+}

@@ -1,0 +1,209 @@
+//! Shell completion.
+//!
+//! The scripts only pass the command line to `skep __complete`, which answers from the
+//! command tables and the node. So an installed script never gets out of date. The
+//! answer has Cobra's format: `WORD<tab>DESCRIPTION` lines, then a `:DIRECTIVE` line.
+
+use super::command::{Arity, Command, Invocation};
+use super::exit::{self, Exit, Outcome};
+use super::flags::{self, Flag};
+use super::host::Host;
+use super::http::Client;
+use super::{context, convert, examples, help, vocabulary};
+
+/// The hidden command that the scripts call.
+pub(super) const QUERY: &str = "__complete";
+
+pub(super) const COMMAND: Command = Command::new(
+    &["completion"],
+    "bash|zsh|fish",
+    "Print the completion script for a shell",
+    Arity::Exactly(1),
+    &[],
+    script,
+);
+
+const BASH: &str = r#"_PROGRAM() {
+    local words line
+    read -ra words <<<"${COMP_LINE:0:COMP_POINT}"
+    [[ ${COMP_LINE:COMP_POINT-1:1} == " " ]] && words+=("")
+    # Bash replaces only what follows the last colon or equals sign.
+    local kept=${words[-1]%"${words[-1]##*[:=]}"}
+    COMPREPLY=()
+    while IFS=$'\t' read -r line _; do
+        [[ $line == :* ]] || COMPREPLY+=("${line#"$kept"}")
+    done < <("${words[0]}" __complete "${words[@]:1}" 2>/dev/null)
+}
+complete -o default -F _PROGRAM PROGRAM
+"#;
+
+const ZSH: &str = r#"#compdef PROGRAM
+_PROGRAM() {
+    local line
+    local -a found
+    for line in "${(@f)$("${words[1]}" __complete "${(@)words[2,CURRENT]}" 2>/dev/null)}"; do
+        [[ -z $line || $line == :* ]] || found+=("${${line//:/\\:}/$'\t'/:}")
+    done
+    if (( $#found )); then _describe PROGRAM found; else _files; fi
+}
+if [[ $funcstack[1] == _PROGRAM ]]; then _PROGRAM "$@"; else compdef _PROGRAM PROGRAM; fi
+"#;
+
+const FISH: &str = r#"function __PROGRAM_complete
+    set -l words (commandline -opc)
+    set -l current (commandline -ct)
+    set -l found ($words[1] __complete $words[2..] "$current" 2>/dev/null | string match -v ':*')
+    set -q found[1]; or set found (__fish_complete_path "$current")
+    string join \n -- $found
+end
+complete -c PROGRAM -f -a '(__PROGRAM_complete)'
+"#;
+
+fn script(inv: &Invocation) -> Outcome {
+    let script = match inv.operands[0].as_str() {
+        "bash" => BASH,
+        "zsh" => ZSH,
+        "fish" => FISH,
+        other => {
+            return Err(Exit::failure(format!(
+                "unknown shell {other:?}: use bash, zsh or fish"
+            )));
+        }
+    };
+    exit::print(&script.replace("PROGRAM", &inv.program))
+}
+
+/// A word and its description.
+type Candidate = (String, String);
+
+/// Prints what may complete the last word of a command line.
+pub(super) fn answer(program: &str, line: &[String]) -> Outcome {
+    let (current, before) = line
+        .split_last()
+        .map_or(("", line), |(last, before)| (last, before));
+    let mut found = candidates(before, current);
+    found.retain(|(word, _)| word.starts_with(current) && (program != "docker" || word != "agent"));
+    found.sort();
+    found.dedup_by(|a, b| a.0 == b.0);
+    // A name is the user's text, and must stay one word on one line.
+    found.retain(|(word, _)| !word.contains(|c: char| c.is_whitespace() || c.is_control()));
+    let lines = found
+        .iter()
+        .map(|(word, about)| format!("{word}\t{about}\n"));
+    // Cobra's directives: 0 falls back to file names, 4 does not.
+    exit::print(&format!(
+        "{}:{}\n",
+        lines.collect::<String>(),
+        if found.is_empty() { 0 } else { 4 }
+    ))
+}
+
+fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
+    let own = |(word, about): (&str, &str)| (word.to_owned(), about.to_owned());
+    let global = flags::table(&[help::GLOBAL_FLAGS]);
+    // This fails if the word is the value of a global flag.
+    let Ok(top) = flags::parse(&global, before, flags::Order::FlagsFirst, convert::check) else {
+        return Vec::new();
+    };
+    let words = &top.operands;
+    let Some((command, used)) = vocabulary::find(words) else {
+        return match words.first().map(String::as_str) {
+            None if current.starts_with('-') => flag_names(&global),
+            Some("agent") if current.starts_with('-') => agent_flags(),
+            None | Some("help") => vocabulary::after("").map(own).collect(),
+            Some(group) if words.len() == 1 => vocabulary::after(group).map(own).collect(),
+            Some(_) => Vec::new(),
+        };
+    };
+    let table = flags::table(command.flags);
+    let order = match command.flags_end_at_operand {
+        true => flags::Order::FlagsFirst,
+        false => flags::Order::Mixed,
+    };
+    let kind = match flags::parse(&table, &words[used..], order, convert::check) {
+        Ok(parsed) if command.flags_end_at_operand && !parsed.operands.is_empty() => {
+            return Vec::new();
+        }
+        Ok(_) if current.starts_with('-') => return flag_names(&table),
+        Ok(parsed) => operand_kind(command.operands, parsed.operands.len()),
+        Err(_) => match words.last().map_or("", String::as_str) {
+            "--network" | "--network-add" | "--network-rm" => "NETWORK",
+            "--image" => "IMAGE",
+            "--label" | "-l" | "--label-add" if command.names[0].starts_with("service ") => {
+                return examples::label_names().map(own).collect();
+            }
+            _ => "",
+        },
+    };
+    if kind.contains("bash|") {
+        return kind.split('|').map(|shell| own((shell, ""))).collect();
+    }
+    context::use_config_flag(&top.flags);
+    let client = Host::choose(&top.flags).map(Client::new);
+    client
+        .and_then(|client| names(&client, kind))
+        .unwrap_or_default()
+}
+
+fn flag_names(table: &[Flag]) -> Vec<Candidate> {
+    table
+        .iter()
+        .map(|flag| (format!("--{}", flag.long), flag.about.to_owned()))
+        .collect()
+}
+
+fn agent_flags() -> Vec<Candidate> {
+    let agent = vocabulary::AGENT
+        .get()
+        .map(|describe| describe())
+        .unwrap_or_default();
+    let flags = agent.get_arguments().filter_map(|flag| {
+        let about = flag.get_help().map(ToString::to_string).unwrap_or_default();
+        Some((format!("--{}", flag.get_long()?), about))
+    });
+    flags.collect()
+}
+
+/// Returns the usage line's word for the operand at an index, such as `SERVICE`.
+fn operand_kind(usage: &str, index: usize) -> &str {
+    let words: Vec<&str> = usage
+        .split(' ')
+        .filter(|word| *word != "[OPTIONS]")
+        .collect();
+    let repeated = words.last().filter(|word| word.contains("..."));
+    words.get(index).or(repeated).copied().unwrap_or_default()
+}
+
+/// Lists the node's objects of a kind.
+fn names(client: &Client, kind: &str) -> Outcome<Vec<Candidate>> {
+    const LISTS: [(&str, &str, &str); 9] = [
+        ("CONTAINER", "/containers/json?all=1", "Names"),
+        ("IMAGE", "/images/json", "RepoTags"),
+        ("SERVICE", "/services", "Spec.Name"),
+        ("NODE", "/nodes", "Description.Hostname"),
+        ("NETWORK", "/networks", "Name"),
+        ("VOLUME", "/volumes", "Name"),
+        ("SECRET", "/secrets", "Spec.Name"),
+        ("CONFIG", "/configs", "Spec.Name"),
+        ("STACK", "/services", "Spec.Labels"),
+    ];
+    let Some((noun, path, field)) = LISTS.iter().find(|(noun, ..)| kind.contains(noun)) else {
+        return Ok(Vec::new());
+    };
+    let answer = client.get(path)?;
+    let objects = answer.get("Volumes").unwrap_or(&answer).elements();
+    let mut names = Vec::new();
+    for object in objects {
+        match *noun {
+            "CONTAINER" | "IMAGE" => names.extend(object.list(field).iter().map(|name| name.str())),
+            "STACK" => {
+                let labels = object.entries(field).iter();
+                let stack = labels.filter(|(key, _)| key == skep_control::compose::NAMESPACE_LABEL);
+                names.extend(stack.map(|(_, name)| name.str()));
+            }
+            _ => names.push(object.text(field)),
+        }
+    }
+    let candidate = |name: &str| (name.trim_start_matches('/').to_owned(), noun.to_lowercase());
+    Ok(names.into_iter().map(candidate).collect())
+}
