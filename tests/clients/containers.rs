@@ -520,7 +520,13 @@ fn packed_bodies_are_unpacked_or_named() {
         fs::write(&file, body).expect("a body");
         board.put_file(&format!("/containers/box/archive?path={path}"), &file)
     };
-    for (packer, at) in [("cat", "/a"), ("gzip", "/b"), ("zstd", "/c")] {
+    for (packer, at) in [
+        ("cat", "/a"),
+        ("gzip", "/b"),
+        ("zstd", "/c"),
+        ("xz", "/d"),
+        ("bzip2", "/e"),
+    ] {
         board.docker(&["exec", "box", "mkdir", at]).ok();
         let packed = packed_by(&folder, packer, &tar);
         let reply = put(packer, &packed, at);
@@ -530,13 +536,6 @@ fn packed_bodies_are_unpacked_or_named() {
             board.docker(&["exec", "box", "sh", "-c", &sum]).ok(),
             "3000000"
         );
-    }
-    for packer in ["bzip2", "xz"] {
-        let reply = put(packer, &packed_by(&folder, packer, &tar), "/tmp");
-        let words = format!("compression with {packer} is not supported: use gzip, zstd or none");
-        assert_eq!(reply.status, 400, "{packer}: {}", reply.text);
-        let message = reply.json["message"].as_str().unwrap_or_default();
-        assert!(message.contains(&words), "{message}");
     }
     let mut cut = packed_by(&folder, "gzip", &tar);
     cut.truncate(cut.len() / 2);

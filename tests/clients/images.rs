@@ -69,12 +69,14 @@ fn archives_of_every_form_are_the_same_image() {
     shop.sh(
         "skopeo copy -q --dest-compress-format zstd oci:L:web oci-archive:zstd.tar:form/zstd:1",
     );
-    shop.sh("gzip -k old.tar && tar -C L -cf bare.tar .");
+    shop.sh("gzip -k old.tar && xz -k0 old.tar && bzip2 -k1 old.tar && tar -C L -cf bare.tar .");
     for (file, said) in [
         ("old.tar", "Loaded image: form/old:1"),
         ("gzip.tar", "Loaded image: form/gzip:1"),
         ("zstd.tar", "Loaded image: form/zstd:1"),
         ("old.tar.gz", "Loaded image: form/old:1"),
+        ("old.tar.xz", "Loaded image: form/old:1"),
+        ("old.tar.bz2", "Loaded image: form/old:1"),
         ("bare.tar", "Loaded image ID: sha256:"),
     ] {
         let ran = shop.docker(&["load", "-i", &shop.path(file)]);
@@ -338,10 +340,12 @@ fn no_network_is_waited_for_long() {
     let start = Instant::now();
     shop.docker(&["pull", "absent"])
         .refuses("without a registry images come by \"load\"");
-    let up_to_date = shop.docker(&["pull", "web:1"]);
+    let offline = shop.docker(&["pull", "web:1"]);
     assert!(
-        up_to_date.ok().contains("Image is up to date for web:1"),
-        "{up_to_date}"
+        offline
+            .ok()
+            .contains("Registry unreachable, kept the local image for web:1"),
+        "{offline}"
     );
     assert!(start.elapsed() < SOON, "it took {:?}", start.elapsed());
     let start = Instant::now();
@@ -405,4 +409,42 @@ fn a_killed_agent_leaves_the_image_whole_or_absent() {
         b"",
     );
     assert_eq!(saved.ok(), "3", "config, manifest and layer");
+}
+
+#[test]
+fn a_root_file_system_is_imported_in_every_compression() {
+    let shop = Workshop::new();
+    // The first name in this archive starts like a bzip2 stream.
+    shop.sh("echo hello > BZh9 && tar -cf root.tar BZh9 && xz -k root.tar && bzip2 -k root.tar");
+    let mut layers = ["root.tar", "root.tar.xz", "root.tar.bz2"]
+        .map(|file| {
+            let id = shop.docker(&["import", &shop.path(file)]);
+            let layers = shop.docker(&["inspect", "-f", "{{.RootFS.Layers}}", id.ok()]);
+            layers.ok().to_owned()
+        })
+        .to_vec();
+    layers.dedup();
+    assert_eq!(layers.len(), 1, "{layers:?}");
+}
+
+#[test]
+fn a_file_that_is_no_tar_archive_is_named_for_what_it_is() {
+    let shop = Workshop::new();
+    let text = "words ".repeat(200);
+    for (start, what) in [
+        (&b"PK\x03\x04"[..], "zip file"),
+        (b"\xff\xfe", "PowerShell"),
+        (b"", "not a tar archive"),
+    ] {
+        let path = shop.path("file");
+        fs::write(&path, [start, text.as_bytes()].concat()).expect("the file is written");
+        shop.board.skep(&["load", "-i", &path]).refuses(what);
+        shop.board.skep(&["import", &path]).refuses(what);
+        shop.board.skep(&["bundle", "deploy", &path]).refuses(what);
+    }
+    shop.sh("gzip file");
+    let gzipped = shop
+        .board
+        .skep(&["bundle", "deploy", &shop.path("file.gz")]);
+    gzipped.refuses("compressed with gzip: decompress it first");
 }

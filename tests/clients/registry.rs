@@ -404,3 +404,62 @@ fn a_full_card_keeps_what_a_service_would_go_back_to() {
     board.docker(&["service", "scale", "-d", "app=1"]).ok();
     is_running(&board, "app:2");
 }
+
+/// Answers every request with 429, and prints a line for each.
+const RATE_LIMITED: &str = "
+import http.server
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        print('asked', flush=True)
+        self.send_response(429)
+        self.send_header('Retry-After', '3600')
+        self.end_headers()
+    def log_message(*_): pass
+    def handle(self):
+        if self.connection.recv(1, 2) != b'\\x16': super().handle()
+server = http.server.HTTPServer(('127.0.0.1', 5000), Handler)
+print('ready', flush=True)
+server.serve_forever()
+";
+
+#[test]
+fn a_rate_limit_fails_a_pull_and_silences_the_tasks() {
+    let board = crate::runtime::node();
+    let server = board.program(&["python3", "-c", RATE_LIMITED]);
+    until("it listens", || {
+        server.said().contains("ready").then_some(())
+    });
+    board.skep(&["tag", "busybox", "localhost:5000/here"]).ok();
+    board
+        .docker(&["pull", "localhost:5000/here"])
+        .refuses("toomanyrequests");
+    board.skep(&["swarm", "init"]).ok();
+    let create = ["service", "create", "-d", "--no-resolve-image", "--name"];
+    board
+        .skep(&[&create[..], &["here", "localhost:5000/here", "sleep", "99"]].concat())
+        .ok();
+    board
+        .skep(&[&create[..], &["absent", "localhost:5000/absent"]].concat())
+        .ok();
+    let began = std::time::Instant::now();
+    // Beyond the pause that follows any failure of a registry.
+    until("later tasks are rejected too", || {
+        let newest = board.skep(&[
+            "service",
+            "ps",
+            "--no-trunc",
+            "--format",
+            "{{.CurrentState}} {{.Error}}",
+            "absent",
+        ]);
+        let is_recent =
+            |line: &&str| line.contains("a second ago") && line.contains("toomanyrequests");
+        (began.elapsed().as_secs() > 12 && newest.lines().iter().any(is_recent)).then_some(())
+    });
+    assert_eq!(
+        server.said().matches("asked").count(),
+        2,
+        "one pull, and one task"
+    );
+    assert_eq!(board.skep(&["ps", "-q"]).lines().len(), 1);
+}

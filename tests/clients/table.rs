@@ -70,7 +70,7 @@ const COMMANDS: [(&str, &str); 7] = [
     ("compose", "`stack deploy` reads the same files"),
     (
         "context",
-        "`-H`, `SKEP_HOST` and `DOCKER_HOST` name the node",
+        "`--context` uses the contexts that Docker's client made",
     ),
     ("plugin,trust", "every driver is in the one binary"),
     ("checkpoint", "an experiment of dockerd's"),

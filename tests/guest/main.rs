@@ -54,3 +54,12 @@ fn an_installed_service_answers_again_after_a_reboot() {
     let restarts = guest.ssh("systemctl show -P NRestarts skep");
     assert_eq!(restarts.ok(), "0", "the agent crashed during the boot");
 }
+
+#[test]
+fn containers_start_as_under_runc_on_cgroup_v2() {
+    let guest = Guest::start();
+    guest.install(&[]).ok();
+    let image = sample("busybox");
+    guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();
+    skep_tests::check_runtime(&|script| guest.ssh(script), "/var/tmp");
+}

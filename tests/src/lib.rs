@@ -33,6 +33,7 @@ mod beside;
 mod board;
 mod cluster;
 mod crowd;
+pub mod generated;
 mod guest;
 mod lan;
 mod leftovers;
@@ -41,6 +42,7 @@ mod peer;
 mod peers;
 mod program;
 mod records;
+mod runtime;
 mod task;
 mod wait;
 
@@ -57,5 +59,6 @@ pub use paths::{
 pub use peer::Peer;
 pub use peers::Peers;
 pub use program::{Ran, run, run_for, run_with_input, tells};
+pub use runtime::check_runtime;
 pub use task::{Task, Told, resolve, try_resolve};
 pub use wait::{until, within};

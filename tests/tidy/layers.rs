@@ -60,7 +60,7 @@ pub(crate) const AGENT: &[Row] = &[
     ),
     (
         "network",
-        &["error", "disk", "threads", "wifi"],
+        &["error", "disk", "threads", "wifi", "backend"],
         "it is kernel state of the network, and nothing of containers' life",
     ),
     (
@@ -98,8 +98,8 @@ pub(crate) const AGENT: &[Row] = &[
     ),
     (
         "api",
-        &["error", "backend", "threads", "tls"],
-        "it is Docker's JSON; the node is a trait to it",
+        &["error", "backend", "threads", "tls", "oci"],
+        "it is Docker's JSON; the node is a trait to it, and oci's checks are pure",
     ),
     (
         "cli",

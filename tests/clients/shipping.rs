@@ -1,0 +1,134 @@
+//! Logs reach other programs: by GELF, as JSON lines, and with one timestamp a line.
+
+use crate::runtime::{node, sh};
+use serde_json::Value;
+use skep_tests::{Board, Client, Lan, until};
+use std::fs;
+use std::sync::Arc;
+
+/// Prints the first GELF message that comes to port 12201 by the protocol named.
+const GELF_SERVER: &str = "
+import gzip, socket, sys
+udp = sys.argv[1] == 'udp'
+s = socket.socket(type=socket.SOCK_DGRAM if udp else socket.SOCK_STREAM)
+s.bind(('127.0.0.1', 12201))
+udp or s.listen()
+print('ready', flush=True)
+data = gzip.decompress(s.recv(2000)) if udp else b''
+while not data:
+    data = s.accept()[0].makefile('rb').read().split(b'\\0')[0]
+print(data.decode(), flush=True)
+";
+
+#[test]
+fn gelf_reaches_a_server_by_udp_and_tcp() {
+    let board = node();
+    for protocol in ["udp", "tcp"] {
+        let server = board.program(&["python3", "-c", GELF_SERVER, protocol]);
+        until("the server listens", || {
+            server.said().contains("ready").then_some(())
+        });
+        let options =
+            format!("--log-opt gelf-address={protocol}://127.0.0.1:12201 --log-opt labels=team");
+        let run = format!(
+            "skep run --name {protocol} -l team=a --log-driver gelf {options} busybox echo hi"
+        );
+        sh(&board, &run).ok();
+        let message: Value = until("a message comes", || {
+            server.said().lines().nth(1)?.parse().ok()
+        });
+        let fields = ["short_message", "_container_name", "_team", "version"];
+        assert_eq!(
+            fields.map(|name| &message[name]),
+            ["hi", protocol, "a", "1.1"]
+        );
+        assert_eq!(sh(&board, &format!("skep logs {protocol}")).ok(), "hi");
+    }
+    sh(&board, "skep run --log-driver gelf busybox true").refuses("gelf-address is a required");
+}
+
+#[test]
+fn log_path_is_empty_or_a_file_of_json_lines() {
+    let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
+    board.start_agent();
+    board.load("busybox");
+    let log_path = "skep inspect -f '{{.LogPath}}'";
+    sh(&board, "skep run --name plain busybox echo hi").ok();
+    assert_eq!(sh(&board, &format!("{log_path} plain")).ok(), "");
+    board.stop_agent();
+    board.flags(&["--json-logs"]);
+    board.start_agent();
+    let script = r#"for i in 1 2 3 4 5; do printf "%0900d\n" $i; sleep 0.2; done; echo "a\"b" >&2"#;
+    let options = "--log-opt max-size=1k --log-opt max-file=3";
+    sh(
+        &board,
+        &format!("skep run --name box {options} busybox sh -c '{script}'"),
+    )
+    .ok();
+    let path = sh(&board, &format!("{log_path} box")).ok().to_owned();
+    let text = fs::read_to_string(&path).unwrap();
+    let last = text.lines().last().unwrap();
+    assert!(
+        last.starts_with(r#"{"log":"a\"b\n","stream":"stderr","time":"2"#),
+        "{last}"
+    );
+    let kept = [1, 2, 3].map(|number| fs::exists(format!("{path}.{number}")).unwrap());
+    assert_eq!(kept, [true, true, false]);
+    let shipper =
+        "skep run --rm -v /var/lib/docker/containers:/c:ro busybox sh -c 'cat /c/*/*-json.log'";
+    assert_eq!(sh(&board, shipper).out, text);
+}
+
+#[test]
+fn a_follower_goes_on_after_the_log_is_truncated() {
+    let board = node();
+    let script = "seq 500; while sleep 0.2; do test -e /go && echo again; done";
+    let id = sh(
+        &board,
+        &format!("skep run -d --name box busybox sh -c '{script}'"),
+    );
+    let follower = board.beside(Client::Skep, &["logs", "-f", "box"]);
+    until("it follows", || {
+        follower.said().contains("500").then_some(())
+    });
+    let ring = board.data().join("tasks").join(id.ok()).join("log");
+    sh(
+        &board,
+        &format!(
+            "truncate -s0 {}/* && skep exec box touch /go",
+            ring.display()
+        ),
+    )
+    .ok();
+    until("it shows new lines", || {
+        follower.said().contains("again").then_some(())
+    });
+}
+
+#[test]
+fn a_long_line_has_one_timestamp() {
+    let board = node();
+    let command = "busybox sh -c 'printf %050000d 7; echo; exec sleep 99'";
+    sh(
+        &board,
+        &format!("skep swarm init && skep run -d --name box {command}"),
+    )
+    .ok();
+    sh(
+        &board,
+        &format!("skep service create -q --name long {command}"),
+    )
+    .ok();
+    for words in [
+        &["logs", "-t", "box"][..],
+        &["service", "logs", "-t", "long"],
+    ] {
+        for client in Client::BOTH {
+            let line = until("the line is logged", || {
+                Some(board.client(client, words).out).filter(|out| out.ends_with("7\n"))
+            });
+            assert_eq!(line.matches("Z ").count(), 1, "{words:?}");
+            assert!(line.contains(&"0".repeat(49_999)));
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Stack files and env files generated from a seed, for differential tests.
+
+/// SplitMix64.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
+    }
+
+    fn pick<'a>(&mut self, choices: &[&'a str]) -> &'a str {
+        choices[self.below(choices.len())]
+    }
+
+    /// Joins one to `most` choices.
+    fn some(&mut self, choices: &[&str], most: usize) -> String {
+        (0..=self.below(most)).map(|_| self.pick(choices)).collect()
+    }
+
+    /// Nothing, a space, or a line break with an indentation around a service's keys.
+    fn gap(&mut self) -> &'static str {
+        self.pick(&[
+            "",
+            " ",
+            "\t",
+            "\n",
+            "\n  ",
+            "\n    ",
+            "\n      ",
+            " # note\n    ",
+        ])
+    }
+
+    fn scalar(&mut self) -> String {
+        let text = self.some(
+            &["a", "b c", "é", "x:y", "-v", "#", "$$", "/", "=", "1.0x"],
+            3,
+        );
+        match self.below(4) {
+            0 => format!(
+                "\"{text}{}{}\"",
+                self.gap(),
+                self.pick(&["", "\\n", "\\\\", "\\x41", "z"])
+            ),
+            1 => format!("'{text}{}{}'", self.gap(), self.pick(&["", "''", "\\"])),
+            _ => format!("w{text}"),
+        }
+    }
+
+    fn list(&mut self) -> String {
+        let is_flow = self.below(3) > 0;
+        let indent = self.pick(&["\n    - ", "\n      - "]);
+        let items: Vec<String> = (0..=self.below(3))
+            .map(|_| match is_flow {
+                true => format!("{}{}", self.gap(), self.scalar()),
+                false => format!("{indent}{}", self.scalar()),
+            })
+            .collect();
+        match is_flow {
+            true => format!(
+                " [{}{}{}]",
+                items.join(","),
+                self.pick(&["", ","]),
+                self.gap()
+            ),
+            false => items.concat(),
+        }
+    }
+
+    fn block(&mut self) -> String {
+        let head = self.pick(&["|", ">", "|-", ">-", "|+", "| # note"]);
+        let lines = ["\n        a", "\n        b c ", "\n", "\n        # d"];
+        format!("{head}\n        first{}", self.some(&lines, 3))
+    }
+}
+
+/// A stack file in one of the many layouts that people write. Some are not valid.
+pub fn stack_file(seed: u64) -> String {
+    let mut random = Random(seed);
+    let start = random.pick(&["", "---\n", "\u{feff}", "# stack\n", "%YAML 1.1\n---\n"]);
+    let (key, anchor) = (
+        random.pick(&["one", "&k one", "\"one\""]),
+        random.pick(&["", "&v "]),
+    );
+    let mut text = format!(
+        "{start}services:\n  web:\n    image: web\n    command:{}",
+        random.list()
+    );
+    text += &format!("\n    labels:\n      {key}: {anchor}{}", random.scalar());
+    text += &format!(
+        "\n      two: {}",
+        if anchor.is_empty() { "x" } else { "*v" }
+    );
+    text += &format!("\n      three: {}", random.block());
+    text += random.pick(&["", "\n", "\n...\n", "\n# end"]);
+    match random.below(5) {
+        0 => text.replace('\n', "\r\n"),
+        _ => text,
+    }
+}
+
+/// An env file that sets some of `A`, `B` and `C`. Some are not valid.
+pub fn env_file(seed: u64) -> String {
+    const PARTS: &[&str] = &[
+        "a",
+        "b c",
+        " ",
+        "#",
+        " #",
+        "é",
+        "=",
+        ":",
+        "\\",
+        "\\\\",
+        "\\n",
+        "\\t",
+        "\\$",
+        "\\0101",
+        "$",
+        "$$",
+        "$A",
+        "${A}",
+        "${B:-x}",
+        "${NONE:-$A}",
+        "${NONE-{y}}",
+        "${A:+z}",
+        "$(id)",
+        "$2y$10",
+        "{",
+        "}",
+    ];
+    let mut random = Random(seed);
+    let end = random.pick(&["\n", "\n", "\r\n"]);
+    let line = |name: &str| {
+        let value = random.some(PARTS, 4);
+        let value = match random.below(6) {
+            0 => format!("\"{value}{}\"", random.pick(&["", "\nmore", "\\\"", "'"])),
+            1 => format!("'{value}{}'", random.pick(&["", "\nmore", "\\'", "\""])),
+            2 => format!("\"{value}\" # note"),
+            _ => value,
+        };
+        let before = random.pick(&["", "", "", "", "export ", "  ", "# note\n", "\n"]);
+        let sign = random.pick(&["=", "=", "=", "=", "=", " = ", ": "]);
+        format!("{before}{name}{sign}{value}{end}")
+    };
+    ["A", "B", "C"].map(line).concat()
+}
