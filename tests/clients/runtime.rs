@@ -276,7 +276,9 @@ fn the_api_shows_the_defaults_that_dockerd_shows_and_they_change_nothing() {
         Some(spec),
     );
     assert_eq!(updated.status, 200, "{}", updated.text);
-    sh(&board, "skep service update -q web").ok();
+    // The client waits for up-to-date tasks, and the task that stays is one.
+    let constrain = "skep service update -q --constraint-add node.role==manager web";
+    sh(&board, constrain).ok();
     assert_eq!(sh(&board, "skep ps -q").out, id);
     assert!(board.info("{{.Plugins.Network}}").contains("macvlan"));
 }

@@ -10,6 +10,35 @@ pub(super) enum Difference {
     All,
 }
 
+/// Tells which tasks already are as their service wants them, so that an update leaves
+/// them alone. It remembers each comparison, so use it with one state only.
+#[derive(Default)]
+pub struct UpToDate(BTreeMap<(ServiceId, u64), Difference>);
+
+impl UpToDate {
+    /// Whether a task of that revision, on that node, needs no replacement.
+    pub fn holds(
+        &mut self,
+        state: &State,
+        service: &Service,
+        revision: u64,
+        node: Option<&NodeId>,
+    ) -> bool {
+        if revision == service.revision {
+            return true;
+        }
+        let known = self.0.entry((service.id.clone(), revision));
+        match known.or_insert_with(|| difference(state, service, revision)) {
+            Difference::None => true,
+            Difference::All => false,
+            // A pending task is replaced, so that it waits for the right node.
+            Difference::Placement(constraints) => node
+                .and_then(|id| state.node(id))
+                .is_some_and(|node| constraints.iter().all(|of| of.is_met_by(node))),
+        }
+    }
+}
+
 /// Compares an older revision with the service's current one.
 pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Difference {
     let (Some(old), Some(new)) = (

@@ -33,6 +33,7 @@ mod shed;
 mod sticky;
 mod timetable;
 
+pub use difference::UpToDate;
 pub use planner::Planner;
 pub use reach::{Reach, Reaches};
 

@@ -286,7 +286,7 @@ pub(super) fn last_good<'a>(
 /// replaced, then by number. What waits for its volumes on a lost node comes last: it
 /// would hold up the others. A paused node has its turn when it is active again.
 fn dirty_slots(draft: &Draft<'_>, service: &Service, slots: &Slots<'_>) -> Vec<SlotKey> {
-    let mut verdicts = BTreeMap::new();
+    let mut up_to_date = UpToDate::default();
     let is_paused = |key: &SlotKey| {
         let SlotKey::Node(id) = key else { return false };
         let node = draft.world.state.node(id);
@@ -296,21 +296,8 @@ fn dirty_slots(draft: &Draft<'_>, service: &Service, slots: &Slots<'_>) -> Vec<S
         let Some(newest) = slot.live.last().filter(|_| !is_paused(key)) else {
             return false;
         };
-        newest.revision != service.revision && {
-            let difference = verdicts
-                .entry(newest.revision)
-                .or_insert_with(|| difference(draft.world.state, service, newest.revision));
-            match difference {
-                Difference::None => false,
-                Difference::All => true,
-                Difference::Placement(constraints) => {
-                    let node = newest.node.as_ref();
-                    let node = node.and_then(|id| draft.world.state.node(id));
-                    // What waits for a node is to wait for the right one.
-                    node.is_none_or(|node| !constraints.iter().all(|of| of.is_met_by(node)))
-                }
-            }
-        }
+        let node = newest.node.as_ref();
+        !up_to_date.holds(draft.world.state, service, newest.revision, node)
     });
     let world = draft.world;
     let runs = |of: &&Assignment| world.runs(of);

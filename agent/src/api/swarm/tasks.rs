@@ -12,6 +12,7 @@ use crate::error::Result;
 use serde_json::{Value, json};
 use skep_control::engine::View;
 use skep_control::model::{Network, NetworkId, NodeId, ServiceId, Task, TaskStatus};
+use skep_control::plan::UpToDate;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
@@ -85,7 +86,15 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             ([service], [_]) => view.tasks_of(service),
             _ => view.tasks(),
         };
-        tasks.retain(|task| lookup.is_wanted(&view, &filters, up_to_date, task));
+        tasks.retain(|task| lookup.is_wanted(&filters, task));
+        if let Some(wanted) = up_to_date {
+            let (state, mut up_to_date) = (view.state(), UpToDate::default());
+            tasks.retain(|task| {
+                let (revision, node) = (task.revision.number, task.node.as_ref());
+                let service = state.service(&task.service);
+                wanted == service.is_some_and(|of| up_to_date.holds(state, of, revision, node))
+            });
+        }
         Ok(Found::of(&view, tasks))
     })
     .await?;
@@ -129,18 +138,7 @@ impl Lookup {
         }
     }
 
-    fn is_wanted(
-        &self,
-        view: &View<'_>,
-        filters: &Filters,
-        up_to_date: Option<bool>,
-        task: &Task,
-    ) -> bool {
-        let current = || {
-            view.state()
-                .service(&task.service)
-                .is_some_and(|s| s.revision == task.revision.number)
-        };
+    fn is_wanted(&self, filters: &Filters, task: &Task) -> bool {
         // A removed service is found by its full id as long as its tasks are.
         let service =
             |wanted: &str| self.services.contains(&task.service) || task.service.as_str() == wanted;
@@ -149,10 +147,7 @@ impl Lookup {
                 .as_ref()
                 .is_some_and(|node| self.nodes.contains(node))
         };
-        filters.any("service", service)
-            && filters.any("node", node)
-            && is_wanted(filters, task)
-            && up_to_date.is_none_or(|wanted| wanted == current())
+        filters.any("service", service) && filters.any("node", node) && is_wanted(filters, task)
     }
 }
 
