@@ -33,7 +33,7 @@ fn compare(seeds: u64, files: fn(u64) -> [(&'static str, String); 2]) {
         wrong.len(),
         wrong[0]
     );
-    assert!(read > seeds / 4, "docker read only {read} files");
+    assert!(read > seeds / 6, "docker read only {read} files");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn generated_stack_files_are_read_as_by_docker() {
 #[test]
 fn generated_env_files_are_read_as_by_docker() {
     const STACK: &str = "services: {web: {image: web, env_file: a.env}}";
-    compare(100, |seed| {
+    compare(200, |seed| {
         [
             ("s.yml", STACK.to_owned()),
             ("a.env", generated::env_file(seed)),

@@ -52,7 +52,7 @@ fn three_shells_complete_commands_flags_and_names() {
     .ok();
     std::os::unix::fs::symlink(skep(), board.folder().join("skep")).unwrap();
     let bash = r#"source <(skep completion bash); COMP_LINE=$LINE COMP_POINT=${#LINE}; _skep; echo "${COMPREPLY[@]}""#;
-    let zsh = r#"compdef() { :; }; _describe() { print -l ${found%%[^\\]:*} $found; }; source <(skep completion zsh)
+    let zsh = r#"compdef() { :; }; _describe() { print -l -- ${found%%[^\\]:*} $found; }; source <(skep completion zsh)
         words=(${=LINE}); CURRENT=$#words; _skep"#;
     let fish = "skep completion fish | source; complete -C $LINE";
     for (shell, script) in [("bash", bash), ("zsh", zsh), ("fish", fish)] {
@@ -95,7 +95,7 @@ fn man_pages_render_without_warnings() {
     ] {
         let mut groff = Command::new("groff");
         let ran = run(groff
-            .args(["-man", "-Tascii", "-ww", "-P-cbou"])
+            .args(["-man", "-Tutf8", "-ww", "-P-cbou"])
             .arg(directory.join(format!("{page}.1"))));
         assert!(ran.ok().contains(words) && ran.err.is_empty(), "{ran}");
     }

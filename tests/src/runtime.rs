@@ -62,9 +62,9 @@ const CASES: &[(&str, &str)] = &[
         " rw,",
     ),
     (
-        "printf 'ann:x:1000:1000:\\304nn:/home/ann:/bin/sh\\n' >$D/p;
+        "printf 'ann:x:1000:1000:\\304nn:/srv/ann:/bin/sh\\n' >$D/p;
          run -u 1000 -v $D/p:/etc/passwd busybox sh -c 'echo $HOME $(umask)'",
-        "/home/ann 0022",
+        "/srv/ann 0022",
     ),
     (
         "ln -s /dev/null $D/link; run --device $D busybox true",

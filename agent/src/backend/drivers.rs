@@ -6,10 +6,9 @@ pub(crate) const NETWORK_DRIVERS: [&str; 5] = ["bridge", "host", "macvlan", "nul
 pub(crate) const LOG_DRIVERS: [&str; 6] =
     ["gelf", "journald", "json-file", "local", "none", "syslog"];
 
-/// Docker's error for another driver, with the alternatives.
+/// Docker's error for another driver.
 pub(crate) fn unknown_log_driver(name: &str) -> Error {
     Error::invalid(format!(
-        "error looking up logging plugin {name}: plugin \"{name}\" not found: use one of {}",
-        LOG_DRIVERS.join(", ")
+        "error looking up logging plugin {name}: plugin \"{name}\" not found"
     ))
 }

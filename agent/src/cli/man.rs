@@ -29,7 +29,7 @@ fn write_all(inv: &Invocation) -> Outcome {
     let write = |name: &str, page: &Roff| {
         std::fs::write(
             directory.join(format!("{}.1", page_name(name))),
-            page.render(),
+            in_ascii(&page.render()),
         )
         .map_err(failed)
     };
@@ -46,6 +46,15 @@ fn write_all(inv: &Invocation) -> Outcome {
         }
     }
     Ok(())
+}
+
+/// Escapes other characters, since groff reads its input as Latin-1.
+fn in_ascii(page: &str) -> String {
+    let escaped = page.chars().map(|c| match c.is_ascii() {
+        true => c.to_string(),
+        false => format!("\\[u{:04X}]", u32::from(c)),
+    });
+    escaped.collect()
 }
 
 /// `skep-service-create` for `service create`.

@@ -253,7 +253,8 @@ mod tests {
         );
         assert_eq!(
             said("nope"),
-            "skep: unknown command: skep nope\n\nRun 'skep --help' for more information"
+            "skep: unknown command: skep nope\nDid you mean 'skep node'?\n\n\
+             Run 'skep --help' for more information"
         );
     }
 }

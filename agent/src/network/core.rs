@@ -10,7 +10,7 @@ use super::beyond::Beyond;
 use super::called::Called;
 use super::catalog::{Catalog, is_predefined};
 use super::dns::{NodeResolvers, Server, SharedZone};
-use super::files::{append_extra, hosts};
+use super::files::append_extra;
 use super::interfaces::Interfaces;
 use super::ipam::Pool;
 use super::lans::Lans;
@@ -396,38 +396,6 @@ impl Core {
     fn host_binding(&self, sandbox: &Sandbox, mode: &str) -> Option<IpAddr> {
         let (name, _) = publish::endpoint(sandbox, mode)?;
         shape(self.catalog.find(name).ok()?).host_binding
-    }
-
-    /// The text of the container's own files.
-    pub(super) fn write_texts(&self, wish: &Attach, sandbox: &mut Sandbox) {
-        sandbox.resolv_conf = self.resolv_conf(wish, sandbox);
-        let ordered = endpoint::in_order(&sandbox.endpoints, &wish.mode);
-        let own: Vec<String> = ordered
-            .iter()
-            .flat_map(|(_, e)| endpoint::addresses(e))
-            .map(|prefix| prefix.address.to_string())
-            .collect();
-        // `host-gateway` is the node. A macvlan's gateway is the LAN's router instead.
-        let is_bridged = |of: &EndpointSettings| {
-            let network = self.catalog.get(&of.network_id);
-            !of.gateway.is_empty() && network.is_some_and(|of| shape(of).carrier == Carrier::Bridge)
-        };
-        let on_default_bridge = || {
-            Some(
-                shape(self.catalog.find("bridge").ok()?)
-                    .subnets
-                    .first()?
-                    .gateway?
-                    .to_string(),
-            )
-        };
-        let bridged = ordered.iter().find(|(_, endpoint)| is_bridged(endpoint));
-        let gateway = bridged
-            .map(|(_, of)| of.gateway.clone())
-            .or_else(on_default_bridge);
-        let gateway = gateway.as_deref();
-        let others = [wish.extra_hosts.clone(), self.linked(wish)].concat();
-        sandbox.hosts = hosts(&own, &wish.hostname, &wish.domainname, &others, gateway);
     }
 
     /// Whether any of its networks has names.

@@ -20,6 +20,7 @@ mod core;
 mod dns;
 mod endpoint;
 mod entries;
+mod etc;
 mod ferry;
 mod files;
 mod forgetting;

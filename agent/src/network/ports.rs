@@ -455,7 +455,7 @@ mod tests {
 
     #[test]
     fn a_process_may_restart_and_keeps_its_port() {
-        let listener = TcpListener::bind((LOOPBACK, 0)).unwrap();
+        let listener = TcpListener::bind((ANY, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut ports = Ports::default();
         let begun = Instant::now();
@@ -467,7 +467,7 @@ mod tests {
         assert!(!takes(FREE_FOR / 2), "it is there");
         drop(listener);
         assert!(!takes(FREE_FOR), "it may come back");
-        let listener = TcpListener::bind((LOOPBACK, port)).unwrap();
+        let listener = TcpListener::bind((ANY, port)).unwrap();
         assert!(!takes(FREE_FOR), "it came back");
         drop(listener);
         assert!(!takes(FREE_FOR + FREE_FOR / 2));

@@ -46,7 +46,7 @@ pub(super) fn run(command: &[OsString]) -> ! {
             if error.raw_os_error() == Some(libc::ENOEXEC) {
                 let script = [SHELL.to_owned(), path].into_iter();
                 let args: Vec<CString> = script.chain(args.into_iter().skip(1)).collect();
-                error = kernel::execute(&SHELL.to_owned(), &args, &env);
+                error = kernel::execute(SHELL, &args, &env);
             }
             let code = if error.kind() == std::io::ErrorKind::NotFound {
                 127

@@ -67,8 +67,8 @@ impl Overheard {
     }
 }
 
-/// Removes Rust's debug output. A structure becomes its first string, which is a
-/// mount's destination or an error's message, and `e=ENOENT` becomes the errno's text.
+/// Removes Rust's debug output. A mount becomes its destination and options, another
+/// structure its first string, and `e=ENOENT` the errno's text.
 fn plain(text: &str) -> String {
     let (mut flat, mut rest) = (String::new(), text);
     while let Some((before, inside)) = rest.split_once(" { ") {
@@ -80,6 +80,10 @@ fn plain(text: &str) -> String {
         let (fields, after) = inside.split_at(end.unwrap_or(inside.len()));
         flat += before.trim_end_matches(|c: char| c.is_ascii_alphanumeric());
         flat += fields.split('"').nth(1).unwrap_or_default();
+        let options = fields.split_once("options: Some([");
+        if let Some((options, _)) = options.and_then(|(_, list)| list.split_once(']')) {
+            flat += &format!(" with options {}", options.replace(['"', ' '], ""));
+        }
         rest = after.get(1..).unwrap_or_default();
     }
     flat += rest;
@@ -107,6 +111,8 @@ fn join(error: String, line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::join;
+
     #[test]
     fn no_rust_structure_reaches_the_user() {
         let line = r#"failed to mount Mount { destination: "/c", o: Some(X { a: 1 }) }: bad"#;
@@ -114,8 +120,6 @@ mod tests {
         let plain = super::plain("failed to chdir e=Nix(EACCES)");
         assert_eq!(plain, "failed to chdir (permission denied)");
     }
-
-    use super::join;
 
     #[test]
     fn a_line_that_says_no_more_is_left_out() {

@@ -202,7 +202,6 @@ fn parse_strict(text: &str) -> Result<Document, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Random;
 
     fn scalars(text: &str) -> Vec<String> {
         let events = parse(text).expect(text).events.into_iter();
@@ -241,11 +240,18 @@ mod tests {
         let tokens = "a|b: |: |- |\n|\n  | |\t|[|]|{|}|,|\"|'|\\|\\x|>|>-|>2|#|&a |*a|!|!!|!<|%|\
             %TAG ! a|%C3|---|...|? |é|\u{85}|\u{2028}|\u{feff}|\r|:|\0";
         let tokens: Vec<&str> = tokens.split('|').chain(["|"]).collect();
-        let mut random = Random::new([7; 32]);
+        // A linear congruential generator with Knuth's constants.
+        let mut state: u64 = 7;
+        let mut below = |bound: usize| {
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            usize::try_from(state >> 33).unwrap() % bound
+        };
         let mut accepted = 0;
         for _ in 0..100_000 {
-            let length = random.below(10);
-            let token = |_| tokens[random.below(tokens.len())];
+            let length = below(10);
+            let token = |_| tokens[below(tokens.len())];
             let text: String = (0..=length).map(token).collect();
             accepted += usize::from(parse(&text).is_ok());
         }

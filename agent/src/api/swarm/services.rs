@@ -63,7 +63,10 @@ async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<S
         .map_or("", |of| &of.name);
     if !driver.is_empty() && !crate::backend::LOG_DRIVERS.contains(&driver) {
         let error = crate::backend::unknown_log_driver(driver);
-        warnings.push(format!("every task will be rejected: {error}"));
+        let drivers = crate::backend::LOG_DRIVERS.join(", ");
+        warnings.push(format!(
+            "every task will be rejected: {error}: use one of {drivers}"
+        ));
     }
     for network in &spec.task_template.networks {
         warnings.extend(crate::backend::endpoint_options::check(

@@ -566,9 +566,9 @@ mod tests {
         assert_eq!(uncached.expect("is valid").max_size, 0);
         for (kind, options, wanted) in [
             (
-                "gelf",
+                "splunk",
                 &[][..],
-                "error looking up logging plugin gelf: plugin \"gelf\" not found",
+                "error looking up logging plugin splunk: plugin \"splunk\" not found",
             ),
             (
                 "",

@@ -339,14 +339,24 @@ mod tests {
             assert!(program.len() < 4096, "{}", program.len());
             for arch in ALL {
                 let private = 0xf_0000..0xf_0008;
+                let is_named = |nr: &u32| {
+                    let names = names(arch, *nr);
+                    let mut calls = profile.rules.iter().flat_map(|rule| &rule.calls);
+                    calls.any(|call| names.contains(&call.as_str()))
+                };
+                let newest = (0..X32_OWN_CALLS).rfind(is_named).unwrap();
                 for nr in (0..600).chain(private) {
                     let called = if arch == Arch::X32 { nr | X32_BIT } else { nr };
                     let names = names(arch, nr);
+                    let is_too_new = nr > newest && !is_named(&nr);
                     for flag in flags {
                         let args = [flag, 0, 0, 0, 0, 0];
                         assert_eq!(
                             run(&program, arch.audit(), called, args),
-                            expected(&profile, &names, args),
+                            match is_too_new {
+                                true => ERRNO | ENOSYS,
+                                false => expected(&profile, &names, args),
+                            },
                             "{arch:?} {nr} {flag:#x}"
                         );
                     }

@@ -7,6 +7,7 @@
 use super::Source;
 use crate::api::pass_on;
 use crate::api::query::escape;
+use crate::api::stream::whole_lines;
 use crate::api::time::parse_timestamp;
 use crate::backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
 use crate::error::{Error, Kind, Result};
@@ -38,7 +39,10 @@ pub(super) async fn open<B: Backend>(
             .await
     };
     let opened = match (own, contact) {
-        (true, _) => node.logs(&source.container, query.clone()).await,
+        (true, _) => {
+            let pieces = node.logs(&source.container, query.clone()).await;
+            pieces.map(|pieces| Box::pin(whole_lines(pieces)) as LogStream)
+        }
         (false, None) => return Err(unavailable(source)),
         (false, Some(contact)) => {
             let uri = address(&source.container, query);
