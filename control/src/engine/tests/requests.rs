@@ -235,7 +235,7 @@ fn a_port_of_a_process_is_refused_unless_the_service_has_it() {
     let warning = "port 80/tcp is not published on node pi: nginx has it";
     assert_eq!(warnings(again), [warning]);
     let own = node.try_create("own", |spec| spec.endpoint_spec = publish(22, "host"));
-    assert!(refused(own).1.ends_with("by sshd"));
+    assert!(refused(own).1.contains("by sshd: choose another port"));
     node.create("open", |spec| spec.endpoint_spec = publish(0, ""));
     assert_eq!(node.service("open").ports[0].published_port, 30_001);
 }
