@@ -33,7 +33,7 @@ pub(crate) fn upgrade(version: u16) -> String {
 /// again what was in it.
 pub(crate) fn damaged(damage: &impl fmt::Display) -> String {
     format!(
-        "the {damage}: other managers tell this one again what was in it; if there are none, restore a backup, or go on with what is before that byte (\"Back up\" in skep's README)"
+        "the {damage}: this node gets the state again from the other managers; if there are none, restore a backup, or keep the log up to that byte (see \"Back up\" in skep's docs/operations.md)"
     )
 }
 

@@ -1,4 +1,4 @@
-//! What of Docker's client and API there is not, and why: as the README has it,
+//! What of Docker's client and API there is not, and why: as docs/docker.md has it,
 //! every other command, flag and endpoint is there.
 
 use skep_tests::{Board, Client, root};
@@ -122,7 +122,7 @@ fn the_readme_says_what_of_docker_there_is_not() {
             endpoints.push(format!("`{method} {path}`"));
         }
     }
-    let mut table = String::from("| Docker has | skep has not, for |\n|---|---|\n");
+    let mut table = String::from("| Docker has | why skep lacks it |\n|---|---|\n");
     for (words, why) in COMMANDS {
         let words: Vec<_> = words.split(',').map(|word| format!("`{word}`")).collect();
         table += &format!("| {} | {why} |\n", words.join(" "));
@@ -136,8 +136,8 @@ fn the_readme_says_what_of_docker_there_is_not() {
     for (why, endpoints) in refused {
         table += &format!("| {} | {why} |\n", endpoints.join(" "));
     }
-    let readme = fs::read_to_string(root().join("README.md")).expect("there is a README");
-    assert!(readme.contains(&table), "README.md should have\n{table}");
+    let page = fs::read_to_string(root().join("docs/docker.md")).expect("the page exists");
+    assert!(page.contains(&table), "docs/docker.md should have\n{table}");
 }
 
 /// What the docker client at hand has, ours has but for the lists above.

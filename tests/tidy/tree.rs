@@ -1,4 +1,4 @@
-//! The tree itself: what lies where, and that the README's map is true.
+//! The layout of the repository, and that the docs' map and links match it.
 
 use crate::layering::report;
 use crate::source;
@@ -104,48 +104,64 @@ fn no_machine_paths() {
     report("machine paths", &wrong);
 }
 
-/// Each row of the README's map names something that is there, and whatever
-/// a reader could open at that depth has a row.
+/// The map has a row for each source directory, and no other row.
 #[test]
-fn the_readme_map_is_the_tree() {
+fn the_map_lists_every_directory() {
+    let root = source::root();
+    let page = fs::read_to_string(root.join("docs/architecture.md")).expect("the page exists");
+    let mapped: BTreeSet<&str> = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split_once("/`"))
+        .map(|(path, _)| path)
+        .collect();
+    let gone = mapped.iter().filter(|path| !root.join(path).is_dir());
+    let mut wrong: Vec<_> = gone.map(|path| format!("{path}: does not exist")).collect();
+    for parent in ["agent/src", "control/src", "images/src", "tests"] {
+        for entry in fs::read_dir(root.join(parent)).expect("the directory can be read") {
+            let entry = entry.expect("an entry can be read");
+            let path = format!("{parent}/{}", entry.file_name().to_string_lossy());
+            if entry.path().is_dir() && !mapped.contains(path.as_str()) {
+                wrong.push(format!("{path}: add it to the map"));
+            }
+        }
+    }
+    report("the map in docs/architecture.md", &wrong);
+}
+
+/// Whether a Markdown page has a heading with this anchor.
+fn has_anchor(page: &str, anchor: &str) -> bool {
+    let headings = page.lines().filter(|line| line.starts_with('#'));
+    let mut titles = headings.map(|line| line.trim_start_matches(['#', ' ']));
+    titles.any(|title| title.to_lowercase().replace(' ', "-") == anchor)
+}
+
+#[test]
+fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
     let root = source::root();
     let readme = fs::read_to_string(root.join("README.md")).expect("README.md can be read");
-    let map = readme
-        .split("\n## Map\n")
-        .nth(1)
-        .expect("README.md has a section Map");
-    let map = map.split("\n## ").next().unwrap_or_default();
-    let mapped: BTreeSet<String> = map
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `"))
-        .filter_map(|line| line.split_once('`'))
-        .map(|(path, _)| path.trim_end_matches('/').to_owned())
-        .collect();
-    let mut wrong = Vec::new();
-    for path in &mapped {
-        if !root.join(path).exists() {
-            wrong.push(format!("{path}: in the map, but not in the tree"));
+    let (mut pages, mut wrong) = (vec![root.join("README.md")], Vec::new());
+    for entry in fs::read_dir(root.join("docs")).expect("docs can be read") {
+        let entry = entry.expect("an entry can be read");
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !readme.contains(&format!("](docs/{name}) |")) {
+            wrong.push(format!("docs/{name}: add it to the README's table"));
         }
+        pages.push(entry.path());
     }
-    for folder in [
-        "agent/src",
-        "control/src",
-        "images/src",
-        "tests",
-        "tests/src",
-        "cross",
-    ] {
-        for entry in fs::read_dir(root.join(folder)).expect("a mapped folder can be read") {
-            let name = entry.expect("an entry can be read").file_name();
-            let name = name.to_string_lossy().into_owned();
-            if ["lib.rs", "main.rs", "Cargo.toml", "src"].contains(&name.as_str()) {
-                continue;
-            }
-            let path = format!("{folder}/{name}");
-            if !mapped.contains(&path) {
-                wrong.push(format!("{path}: in the tree, but not in README.md's map"));
+    for page in pages {
+        let text = fs::read_to_string(&page).expect("a page can be read");
+        let links = text.split("](").skip(1);
+        let links = links.filter_map(|rest| Some(rest.split_once(')')?.0));
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = match file {
+                "" => Ok(text.clone()),
+                file => fs::read_to_string(page.with_file_name(file)),
+            };
+            if !target.is_ok_and(|target| anchor.is_empty() || has_anchor(&target, anchor)) {
+                wrong.push(format!("{}: broken link {link}", page.display()));
             }
         }
     }
-    report("README.md's map against the tree", &wrong);
+    report("links in the docs", &wrong);
 }

@@ -390,11 +390,10 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_the_readme_names_are_heeded() {
-        let readme = include_str!("../../../README.md");
-        let rows = readme.lines().filter(|line| line.starts_with("| `skep."));
-        let of_services = rows.filter(|row| !row.contains("on a secret or config"));
-        let cells = of_services.filter_map(|row| row.split('|').nth(1));
+    fn documented_labels_are_known() {
+        let page = include_str!("../../../docs/services.md");
+        let rows = page.lines().filter(|line| line.starts_with("| `skep."));
+        let cells = rows.filter_map(|row| row.split('|').nth(1));
         let words = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
         let names = words.filter_map(|word| word.split('=').next());
         let names = names.filter(|name| name.starts_with("skep."));
