@@ -1,12 +1,12 @@
-//! The agent's flags. People's units and scripts name them: a name or a default
-//! that is here stays as it is.
+//! The agent's command-line flags. Users' systemd units and scripts depend on them, so
+//! names and defaults must not change.
 
 use crate::tls::Files;
 use clap::Parser;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// A node: runs containers and services, answers Docker's API.
+/// Run this machine as a node: run containers and services, and serve Docker's API.
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "skep agent",
@@ -14,11 +14,10 @@ use std::path::PathBuf;
     disable_version_flag = true
 )]
 pub(crate) struct Flags {
-    /// Folder for what survives a reboot: images, volumes, containers, the
-    /// swarm's log
+    /// Directory for persistent state: images, volumes, containers and the Raft log
     #[arg(long, value_name = "DIR", default_value = "/var/lib/skep")]
     pub(crate) data_dir: PathBuf,
-    /// Folder for what a reboot ends: sockets, pids, namespaces
+    /// Directory for state that ends at a reboot: sockets, PIDs and namespaces
     #[arg(long, value_name = "DIR", default_value = "/run/skep")]
     pub(crate) run_dir: PathBuf,
     /// Where to serve the API: unix://PATH, or tcp://IP:PORT with TLS; repeatable
@@ -27,70 +26,70 @@ pub(crate) struct Flags {
     /// Server certificate for tcp:// (PEM)
     #[arg(long, value_name = "FILE")]
     pub(crate) tlscert: Option<PathBuf>,
-    /// Its key (PEM)
+    /// Private key of the server certificate (PEM)
     #[arg(long, value_name = "FILE")]
     pub(crate) tlskey: Option<PathBuf>,
     /// Clients must present a certificate of this CA (PEM)
     #[arg(long, value_name = "FILE")]
     pub(crate) tlscacert: Option<PathBuf>,
-    /// The one UDP port between nodes; 0.0.0.0 and [::] are every address, of
-    /// IPv4 and IPv6
+    /// UDP address for traffic between nodes; 0.0.0.0 and [::] both mean all IPv4 and IPv6
+    /// addresses
     #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:2377")]
     pub(crate) listen: SocketAddr,
-    /// Where other nodes reach this one
+    /// Address at which other nodes reach this node
     #[arg(long, value_name = "IP")]
     pub(crate) advertise_addr: Option<IpAddr>,
     /// UDP port of VXLAN
     #[arg(long, value_name = "PORT", default_value_t = 4789)]
     pub(crate) data_path_port: u16,
-    /// Have overlay networks go over QUIC, through the one port, though the
-    /// kernel has VXLAN: for nodes whose --data-path-port others do not reach
+    /// Carry overlay networks over QUIC instead of VXLAN; for a node whose --data-path-port
+    /// other nodes cannot reach
     #[arg(long)]
     pub(crate) no_vxlan: bool,
-    /// Forward packets between this node's own interfaces too, for boards that are
-    /// routers; else only containers' packets are, where skep turned forwarding on
+    /// Also forward packets between the node's own interfaces, as a router does; by default,
+    /// where skep enabled IP forwarding, only container traffic is forwarded
     #[arg(long)]
     pub(crate) ip_forward_no_drop: bool,
-    /// Refuse, on this node, what workers pass on for their clients; `swarm update
-    /// --worker-access none` does that and more on every node
+    /// Refuse API requests that workers forward to this node; `swarm update --worker-access
+    /// none` does that and more on every node
     #[arg(long)]
     pub(crate) no_worker_requests: bool,
-    /// Bytes a second that images from and to other nodes may take, each way
-    /// (as 2m); without it whatever the network has left
+    /// Limit image transfers between nodes to this rate in each direction, such as 2m;
+    /// unlimited by default
     #[arg(long, value_name = "BYTES_PER_SECOND", value_parser = rate)]
     pub(crate) image_rate: Option<u64>,
-    /// Control group under which containers live
+    /// Parent cgroup of all containers
     #[arg(long, value_name = "NAME", default_value = "skep")]
     pub(crate) cgroup_parent: String,
     /// A label of this node, for constraints as engine.labels.K==V; repeatable
     #[arg(long = "label", value_name = "K=V")]
     pub(crate) labels: Vec<String>,
-    /// What tasks can reserve here beside CPU and memory: a count, or one name
-    /// of several; repeatable
+    /// A resource other than CPU and memory that tasks can reserve, as a count or a name;
+    /// repeatable
     #[arg(long = "node-generic-resource", value_name = "KIND=VALUE")]
     pub(crate) generic_resources: Vec<String>,
-    /// Where to serve metrics for Prometheus, to whoever asks; off by default
+    /// Serve Prometheus metrics at this address, without authentication; off by default
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) metrics_addr: Option<SocketAddr>,
     /// Deploy every bundle (NAME.skep) that appears here, once
     #[arg(long, value_name = "DIR")]
     pub(crate) bundle_dir: Option<PathBuf>,
-    /// Open the secrets of these bundles with the passphrase in this file
+    /// Decrypt the secrets of those bundles with the passphrase in this file
     #[arg(long, value_name = "FILE")]
     pub(crate) bundle_passphrase_file: Option<PathBuf>,
-    /// Ask this mirror (URL) before docker.io; repeatable
+    /// Try this mirror before docker.io; repeatable
     #[arg(long = "registry-mirror", value_name = "URL")]
     pub(crate) registry_mirrors: Vec<String>,
-    /// Take any certificate of this registry (HOST[:PORT] or ADDRESS/BITS), or
-    /// plain HTTP; repeatable
+    /// Accept any certificate, or plain HTTP, from this registry (HOST[:PORT] or ADDRESS/BITS);
+    /// repeatable
     #[arg(long = "insecure-registry", value_name = "HOST")]
     pub(crate) insecure_registries: Vec<String>,
     /// Remove unused images that came for tasks or in bundles, when disk usage
     /// exceeds this
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) image_gc_high_threshold: u8,
-    /// Keep every file once that several images have, not only what packages install;
-    /// containers see such files as hard links. Not needed on Btrfs and XFS
+    /// Deduplicate all files that several images have, not only those of packages; containers
+    /// see them as hard links. Not needed on Btrfs and XFS
     #[arg(long)]
     pub(crate) image_share_all: bool,
     /// Also write json-file logs as Docker's JSON lines, at each container's LogPath,
@@ -110,7 +109,7 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
-    /// What `tcp://` hosts need, if all of it was given.
+    /// Returns the TLS files for `tcp://` hosts, if all three were given.
     pub(crate) fn tls_files(&self) -> Option<Files> {
         Some(Files {
             ca: self.tlscacert.clone()?,
@@ -119,7 +118,7 @@ impl Flags {
         })
     }
 
-    /// The addresses to serve, the default one if none was given.
+    /// Returns the API's listen addresses, or the default socket if none was given.
     pub(crate) fn api_hosts(&self) -> Vec<String> {
         if self.hosts.is_empty() {
             vec![format!(
@@ -132,7 +131,7 @@ impl Flags {
     }
 }
 
-/// Docker's sizes, and more than none.
+/// Parses a positive size in Docker's syntax, such as `2m`.
 fn rate(text: &str) -> Result<u64, String> {
     let bytes = skep_control::units::ram_in_bytes(text)?;
     let bytes = u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
