@@ -1,5 +1,5 @@
-//! A stack and its images in one file: made of archives, signed, refused when
-//! anything is wrong with it, and deployed on a node that had none of it.
+//! Tests bundles, which hold a stack and its images in one file: creation from archives, signing,
+//! rejection of invalid bundles, and deployment on a node without the images.
 
 use skep_tests::{Board, Lan, Peer, Ran, run, run_for, sample, until};
 use std::fs;
@@ -24,15 +24,15 @@ services:
 secrets: {password: {file: password}}
 configs: {page: {file: page}, keystore: {file: keystore}}
 "#;
-/// What is refused needs no more.
+/// A minimal stack, sufficient for the rejection cases.
 const PLAIN: &str = "services: {idle: {image: busybox}}";
-/// A pair that minisign made, for nothing but this.
+/// A minisign key pair generated only for this test.
 const SECRET: &str = "untrusted comment: minisign encrypted secret key\n\
     RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
 const PUBLIC: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
 
-/// Makes images of one root tree as their tools do it: `sh -c` it with the
-/// tree's archive.
+/// Script that builds images of one root file system with skopeo, umoci and buildah. Run it with
+/// `sh -c` and the busybox archive as `$0`.
 const OTHER_TOOLS: &str = r#"set -e
 skopeo copy -q "docker-archive:$0:busybox:latest" oci:skopeo:1
 umoci unpack --image skopeo:1 tree
@@ -48,10 +48,10 @@ build commit "$made" oci:buildah:1
 build commit "$made" docker-archive:built.tar:built:1
 "#;
 
-/// A dozen commands of theirs, one after the other.
+/// Timeout for building the images, which takes about a dozen commands in sequence.
 const MAKING: Duration = Duration::from_secs(300);
 
-/// What the stack runs is told by every container alike.
+/// Runs `script` in the `shop_web` container and returns its output if it succeeds.
 fn in_web(board: &Board, script: &str) -> Option<String> {
     let label = "label=com.docker.swarm.service.name=shop_web";
     let id = board.skep(&["ps", "-q", "--filter", label]).out;
@@ -59,7 +59,7 @@ fn in_web(board: &Board, script: &str) -> Option<String> {
     (ran.code == 0).then(|| ran.out.trim().to_owned())
 }
 
-/// A bundle with one byte of a layer turned round.
+/// Copies a bundle and flips one bit in a layer.
 fn tampered(bundle: &Path, to: &Path) {
     let mut bytes = fs::read(bundle).expect("the bundle can be read");
     let at = bytes.len() * 2 / 3;
@@ -68,7 +68,7 @@ fn tampered(bundle: &Path, to: &Path) {
 }
 
 #[test]
-fn a_stack_comes_with_its_images_in_one_signed_file() {
+fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "bundles");
     let folder = board.folder();
     let stick = folder.join("stick");
@@ -93,7 +93,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
         fs::write(path(name), text).expect("a file can be written");
     }
     fs::write(path("keystore"), b"\xfe\xed\0$").expect("a file can be written");
-    // One image in Docker's form, one in a layout as other tools make it.
+    // One image is a Docker archive and the other an OCI layout written by skopeo.
     let web = format!("docker-archive:{}", sample("web1").display());
     let busybox = format!("docker-archive:{}", sample("busybox").display());
     let layout = format!("oci:{}:busybox:latest", path("layout"));
@@ -118,7 +118,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
         &[&with_secrets[..], &sign].concat(),
     )
     .ok();
-    // Other tools find the images in it.
+    // skopeo can read the images in the bundle.
     let archive = format!("oci-archive:{}:web:1", path("shop.skep"));
     let told = run(Command::new("skopeo").args(["inspect", &archive]));
     assert!(told.ok().contains("sha256:"), "{told}");
@@ -128,7 +128,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
     let verified = board.skep(&["bundle", "verify", "--key", PUBLIC, &path("shop.skep")]);
     assert!(verified.ok().contains("signed by A238E209B137FED5"));
 
-    // Nothing of what is refused is deployed, or stays.
+    // A rejected bundle leaves no images or services behind.
     let update = ["swarm", "update", "--bundle-key", PUBLIC];
     board.skep(&update).ok();
     tampered(&folder.join("signed.skep"), &folder.join("tampered.skep"));
@@ -156,7 +156,8 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
     let told = in_web(&board, "od -An -tx1 /keystore");
     assert_eq!(told.as_deref(), Some("fe ed 00 24"));
 
-    // What the node has is not sent again, and makes the same bundle.
+    // Images that the node has are not sent again, and a bundle created from them has the same
+    // image IDs.
     let again = deploy("shop.skep");
     assert!(again.ok().contains("Updating service shop_web"), "{again}");
     let (stack, whole) = (path("stack.yml"), path("whole.skep"));
@@ -174,7 +175,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
             .to_owned()
     };
     assert_eq!(ids(&whole), ids(&path("shop.skep")));
-    // Secrets come along only where they were asked for, and never open.
+    // Secrets are included only on request, and never in plain text.
     let secrets = |bundle: &str| {
         let format = "{{.HasSecrets}} {{.Stack}}";
         let told = board.skep(&["bundle", "inspect", "-f", format, bundle]);
@@ -187,7 +188,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
     board.skep(&words).ok();
     let size = fs::metadata(&next).expect("it was made").len();
     assert!(size < 100_000, "{size} bytes without a layer");
-    // Somebody plugs in a stick. The swarm has the secret already.
+    // Simulate plugging in a USB stick. The swarm already has the secret.
     fs::create_dir(&stick).expect("a folder can be made");
     for (bundle, name) in [(&next, "shop.next.skep"), (&old, "shop.skep")] {
         fs::copy(bundle, stick.join(name)).expect("a file can be copied");
@@ -213,7 +214,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
         let events = board.skep(&words).out;
         (events.contains("bundle fail") && events.contains("bundle deploy")).then_some(())
     });
-    // It comes back with another bundle under the same name.
+    // The agent restarts and finds a different bundle under the same file name.
     board.stop_agent();
     fs::copy(path("signed.skep"), stick.join("shop.skep")).expect("a file can be copied");
     board.start_agent();
@@ -221,7 +222,7 @@ fn a_stack_comes_with_its_images_in_one_signed_file() {
         let said = fs::read_to_string(stick.join("shop.skep.done")).ok()?;
         (said.contains("service shop_idle") && !said.contains("shop_web")).then_some(())
     });
-    // As another stack it needs secrets that the swarm has not got.
+    // Deployed under another stack name, the bundle needs secrets that the swarm does not have yet.
     board.skep(&["stack", "rm", "shop"]).ok();
     fs::copy(&old, stick.join("again.skep")).expect("a file can be copied");
     let done = told("again.skep.done");

@@ -1,11 +1,11 @@
-//! What a service's container is made with, seen from inside.
+//! Tests the configuration of a service's container, as seen from inside it.
 
 use crate::services::by_both;
 use skep_tests::until;
 
-/// The service says nothing of health and volumes.
+/// The service spec sets neither a health check nor volumes.
 #[test]
-fn what_an_image_says_holds_for_its_tasks() {
+fn tasks_inherit_the_health_check_and_volumes_of_the_image() {
     by_both(|told| {
         let made = told.name("made");
         let line = "mkdir /kept; echo here >/kept/it";
@@ -34,15 +34,16 @@ fn what_an_image_says_holds_for_its_tasks() {
     });
 }
 
-/// What confines any container confines a service's, which other code makes.
+/// Task containers are created by different code than standalone containers, but the same
+/// restrictions must apply.
 #[test]
-fn what_confines_a_service_reaches_its_container() {
+fn service_security_options_apply_to_its_container() {
     by_both(|told| {
         let flags = "--init --read-only --group 7 --cap-add NET_ADMIN --cap-drop MKNOD \
                      --ulimit nofile=99:100 --sysctl net.ipv4.ip_unprivileged_port_start=80 \
                      --health-interval 1h --health-start-period 1h --health-start-interval 50ms \
                      --stop-signal KILL";
-        // Ten probes take 50 seconds at the pace of those who choose none.
+        // Ten probes would take 50 seconds at the default start interval.
         let probe = "echo >>/dev/shm/n; test $(wc -l </dev/shm/n) -ge 10";
         let flags = flags.split_whitespace().chain(["--health-cmd", probe]);
         told.creates(&flags.collect::<Vec<_>>(), &["sleep", "1d"]);
@@ -66,7 +67,7 @@ fn what_confines_a_service_reaches_its_container() {
         assert!(files.contains(" 99 100 "), "{ran}");
         assert_eq!(port, "80", "{ran}");
         assert!(groups.split_whitespace().any(|of| of == "7"), "{ran}");
-        // Docker's own set, with the one and without the other.
+        // Docker's default set, plus NET_ADMIN and minus MKNOD.
         assert!(capabilities.ends_with("00000000a00435fb"), "{ran}");
     });
 }

@@ -1,6 +1,6 @@
-//! What is done to one container while it lives, told by both clients.
+//! Tests operations on a single container.
 //!
-//! Each story runs once a client; the container is called after the client.
+//! Each scenario runs once per client (docker and skep). Container names include the client's name.
 
 use crate::told::Told;
 use serde_json::json;
@@ -10,10 +10,10 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// Twenty lines a second, for ever.
+/// Prints 20 lines per second, forever.
 pub(crate) const COUNTER: &str = "i=0; while :; do i=$((i+1)); echo $i; sleep 0.05; done";
 
-/// Tells a story by both clients on one board that has busybox.
+/// Runs a scenario with both clients on one node that has the busybox image.
 pub(crate) fn by_both(story: impl Fn(&Told)) {
     let board = Board::start("one");
     board.load("busybox");
@@ -21,7 +21,7 @@ pub(crate) fn by_both(story: impl Fn(&Told)) {
 }
 
 impl Told<'_> {
-    /// `run -d` of a shell line; the name.
+    /// Runs a shell command with `run -d` and returns the container's name.
     #[track_caller]
     pub(crate) fn runs(&self, what: &str, flags: &[&str], line: &str) -> String {
         let name = self.name(what);
@@ -45,7 +45,7 @@ impl Told<'_> {
 }
 
 #[test]
-fn a_probe_that_hangs_has_its_time() {
+fn hanging_health_check_times_out() {
     by_both(|told| {
         let flags = "--health-cmd=sleep 60;--health-interval=300ms;--health-timeout=1s";
         let flags: Vec<&str> = flags.split(';').chain(["--health-retries=1"]).collect();
@@ -61,7 +61,7 @@ fn a_probe_that_hangs_has_its_time() {
 }
 
 #[test]
-fn paused_and_on_again() {
+fn pauses_and_unpauses_a_container() {
     by_both(|told| {
         let name = told.runs("counts", &[], COUNTER);
         let count = || told.say(&["logs", &name]).lines().len();
@@ -82,7 +82,7 @@ fn paused_and_on_again() {
         assert_eq!(told.say(&["unpause", &name]).ok(), name);
         until("it counts on", || (count() > before).then_some(()));
         told.say(&["unpause", &name]).refuses("is not paused");
-        // What is paused can be stopped, and is gone for good.
+        // A paused container can be force-removed.
         told.say(&["pause", &name]).ok();
         told.removed(&name);
         told.say(&["pause", &name]).refuses("No such container");
@@ -90,7 +90,7 @@ fn paused_and_on_again() {
 }
 
 #[test]
-fn renamed_it_is_the_same_container() {
+fn rename_keeps_the_container_and_updates_dns_and_links() {
     let mut board = Board::start("one");
     board.load("busybox");
     Told::by_both(&board, renamed);
@@ -141,7 +141,7 @@ fn renamed(told: &Told) {
         .ok();
 }
 
-/// The default bridge has no names but those of links.
+/// Checks links, which are the only name resolution on the default bridge.
 fn linked(told: &Told) {
     let db = told.name("db");
     let create = ["create", "--name", &db, "busybox", "sleep", "1d"];
@@ -151,7 +151,7 @@ fn linked(told: &Told) {
         told.inspect(&web, "{{json .HostConfig.Links}}"),
         format!("[\"/{db}:/{web}/data\"]")
     );
-    // Its address is another each time.
+    // Each restart gives the container a new address.
     for _ in 0..2 {
         told.say(&["restart", "-t", "0", &db]).ok();
         let address = told.inspect(&db, "{{.NetworkSettings.Networks.bridge.IPAddress}}");
@@ -183,7 +183,7 @@ fn linked(told: &Told) {
 }
 
 #[test]
-fn commands_run_beside_it_as_asked() {
+fn exec_applies_its_options() {
     by_both(|told| {
         let name = told.runs("host", &["-e", "BASE=1", "--user", "daemon"], "sleep 1d");
         let exec = |flags: &[&str], command: &[&str]| {
@@ -236,7 +236,7 @@ fn commands_run_beside_it_as_asked() {
 }
 
 #[test]
-fn attached_to_what_runs() {
+fn attach_forwards_streams_and_signals() {
     by_both(|told| {
         let line = "while read line; do echo got $line; echo told >&2; done; exit 3";
         let name = told.runs("reader", &["-i"], line);
@@ -248,7 +248,7 @@ fn attached_to_what_runs() {
             .stderr(Stdio::piped())
             .spawn()
             .expect("the client runs");
-        // Its end would detach, as the container's input is not for one only.
+        // Keep stdin open: the container does not have `StdinOnce`, so EOF would detach the client.
         let mut input = attach.stdin.take().expect("its stdin");
         input.write_all(b"these words\n").expect("written");
         until("they came through", || {
@@ -265,7 +265,7 @@ fn attached_to_what_runs() {
         told.say(&["attach", &name])
             .refuses("cannot attach to a stopped container, start it first");
         told.removed(&name);
-        // From its start, and for one client: the end of what it says is its end.
+        // With `start -a -i`, stdin belongs to one client, and that client's EOF closes it.
         let words = ["create", "-i", "--name", &name, "busybox", "sh", "-c", line];
         told.say(&words).ok();
         let ran = told.say_with(&["start", "-a", "-i", &name], b"others\n");
@@ -274,7 +274,7 @@ fn attached_to_what_runs() {
         let words = ["run", "--rm", "-i", "busybox", "cat"];
         let ran = told.say_with(&words, &[b'x'; 100_000]);
         assert_eq!(ran.ok().len(), 100_000);
-        // A signal sent to the client is the container's.
+        // The client forwards signals to the container.
         let line = "trap 'exit 9' TERM; while :; do echo tick; sleep 0.1; done";
         let name = told.runs("signalled", &[], line);
         let heard = told.board.folder().join("heard");
@@ -298,7 +298,7 @@ fn attached_to_what_runs() {
 }
 
 #[test]
-fn what_it_uses_and_how_it_ends_is_told() {
+fn stats_top_and_wait_report_usage_and_exit_code() {
     by_both(|told| {
         let name = told.runs("worker", &["--memory", "64m"], "sleep 1d & wait");
         let format = "{{.Name}} {{.PIDs}} {{.MemUsage}}";
@@ -338,7 +338,7 @@ fn what_it_uses_and_how_it_ends_is_told() {
 }
 
 #[test]
-fn limits_change_while_it_runs() {
+fn update_changes_the_limits_of_a_running_container() {
     by_both(|told| {
         let name = told.runs("limited", &["--memory", "64m"], "sleep 1d");
         let ran = told.say(&[
@@ -375,14 +375,15 @@ fn limits_change_while_it_runs() {
             assert!(cpu == "25000" || cpu == "25000 100000", "{cpu}");
         };
         kernel();
-        // They are the container's, not the run's.
+        // The new limits survive a restart.
         told.say(&["restart", "-t", "0", &name]).ok();
         kernel();
         told.say(&["update", "--memory", "1m", &name])
             .refuses("Minimum memory limit allowed is 6MB");
         told.say(&["update", "--cpu-quota", "20000", &name])
             .refuses("CPU Quota cannot be updated as NanoCPUs has already been set");
-        // Else it would not start again. A kernel without swap has no such limit.
+        // A memory limit above the swap limit would prevent the next start. A kernel without swap
+        // has no swap limit.
         if told.inspect(&name, "{{.HostConfig.MemorySwap}}") != "-1" {
             told.say(&["update", "--memory", "256m", &name])
                 .refuses("update the memoryswap at the same time");
@@ -393,14 +394,14 @@ fn limits_change_while_it_runs() {
 }
 
 #[test]
-fn it_is_stopped_as_it_wishes() {
+fn stop_and_kill_use_the_configured_signal_and_timeout() {
     by_both(|told| {
         let line = "trap 'exit 5' USR1; while :; do sleep 0.1; done";
         let name = told.runs("polite", &["--stop-signal", "USR1"], line);
         assert_eq!(told.say(&["stop", &name]).ok(), name);
         assert_eq!(told.inspect(&name, "{{.State.ExitCode}}"), "5");
         told.removed(&name);
-        // The first process ignores what it has no handler for.
+        // PID 1 ignores signals for which it has no handler.
         let name = told.runs("deaf", &["--stop-timeout", "1"], "exec sleep 1d");
         told.say(&["stop", &name]).ok();
         assert_eq!(
@@ -440,7 +441,7 @@ fn files_are_copied_both_ways() {
         let cp = |words: &[&str]| told.say(&[&["cp"], words].concat());
         let inside = |line: &str| told.say(&["exec", &name, "sh", "-c", line]);
 
-        // A folder that is not there is made; one that is takes the folder in.
+        // A missing destination directory is created. If it exists, the source is copied into it.
         cp(&[&here("tree"), &there("/new")]).ok();
         cp(&[&here("tree"), &there("/new")]).ok();
         let ran = inside(
@@ -450,7 +451,7 @@ fn files_are_copied_both_ways() {
         inside("chown -R 1000:500 /new && chmod 640 /new/inner/a").ok();
         cp(&["-a", &there("/new/."), &here("back")]).ok();
         let stat = run(Command::new("stat").args(["-c", "%u:%g %a", &here("back/inner/a")]));
-        // docker's client has the flag and does not do it.
+        // The docker client accepts `-a` but ignores it here.
         let owner = match told.client {
             Client::Skep => "1000:500",
             Client::Docker => "0:0",
@@ -466,7 +467,7 @@ fn files_are_copied_both_ways() {
             "content a"
         );
 
-        // Tar streams, plain as the client says it.
+        // With `-`, the client writes or reads a plain tar stream.
         let out = run(Command::new("sh").arg("-c").arg(format!(
             "{} cp {} - | tar -t",
             shell(told),
@@ -491,7 +492,7 @@ fn files_are_copied_both_ways() {
     });
 }
 
-/// The client's words on a shell's line.
+/// Returns the shell command prefix that runs the client against the node.
 fn shell(told: &Told) -> String {
     let command = told.board.client_command(told.client);
     let program = command.get_program().to_string_lossy().into_owned();
@@ -505,14 +506,14 @@ fn tar_of(folder: &std::path::Path) -> Vec<u8> {
 }
 
 #[test]
-fn packed_bodies_are_unpacked_or_named() {
+fn archive_upload_decompresses_bodies_and_rejects_bad_ones() {
     let board = Board::start("one");
     board.load("busybox");
     let run_words = ["run", "-d", "--name", "box", "busybox", "sleep", "1d"];
     board.docker(&run_words).ok();
     let folder = board.folder().join("files");
     fs::create_dir_all(folder.join("tree")).expect("a folder");
-    // Enough that several pieces go over the socket.
+    // Large enough to cross the socket in several chunks.
     fs::write(folder.join("tree/data"), vec![b'd'; 3_000_000]).expect("a file");
     let tar = tar_of(&folder);
     let put = |name: &str, body: &[u8], path: &str| {

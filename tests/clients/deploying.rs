@@ -1,5 +1,4 @@
-//! Stacks deployed for real: by either client the same, and gone without a
-//! rest.
+//! Tests stack deployment: both clients produce the same result, and removal leaves nothing behind.
 
 use skep_tests::{Board, Client, until};
 use std::fs;
@@ -23,7 +22,7 @@ networks: {front: {}, back: {internal: true}}
 secrets: {password: {file: password}}
 configs: {page: {file: page, labels: {skep.rotate: "true"}}}
 "#;
-/// Whatever has the stack's label.
+/// Filter that matches the stack's objects.
 const OF_STACK: &str = "label=com.docker.stack.namespace=shop";
 const RUNNING: [&str; 6] = [
     "stack",
@@ -35,7 +34,7 @@ const RUNNING: [&str; 6] = [
 ];
 
 #[test]
-fn a_stack_is_the_same_by_either_client_and_goes_whole() {
+fn both_clients_deploy_the_same_stack_and_rm_removes_all_of_it() {
     let board = Board::start("stacks");
     board.load("web1");
     board.docker(&["swarm", "init"]).ok();
@@ -56,7 +55,7 @@ fn a_stack_is_the_same_by_either_client_and_goes_whole() {
         let page = board.visit(8000);
         (tasks.lines().len() == 3 && page.out.contains("web 1")).then(|| tasks.out.clone())
     });
-    // Until then each client may count another number of them.
+    // Wait for convergence, or the two clients may see different replica counts.
     until("all of them are up", || {
         let counts = ["stack", "services", "--format", "{{.Replicas}}", "shop"];
         let counts = board.docker(&counts).out;
@@ -87,7 +86,8 @@ fn a_stack_is_the_same_by_either_client_and_goes_whole() {
     assert_eq!(specs(), before);
     assert_eq!(board.skep(&RUNNING).out, tasks, "nothing was rolled anew");
 
-    // Other content, by Docker's client: only those who see it are made anew.
+    // Change the config and deploy with the docker client. Only tasks that use the config are
+    // replaced.
     fs::write(folder.join("page"), "good day").expect("a file can be written");
     let worker = board.skep(&["service", "ps", "-q", "shop_worker"]).out;
     board.docker(&deploy).ok();
@@ -134,7 +134,7 @@ services:
 "#;
 
 #[test]
-fn labels_ask_for_what_swarm_never_had() {
+fn labels_enable_autoscaling_schedules_and_dependencies() {
     let board = Board::start("beyond");
     board.load("web1");
     board.skep(&["swarm", "init"]).ok();
@@ -154,7 +154,7 @@ fn labels_ask_for_what_swarm_never_had() {
             .then_some(())
     });
     assert_eq!(states("shop_nightly").out, "", "it is not time");
-    // Nor is the client that makes such a job kept until then.
+    // Creating a scheduled job does not block the client until the job runs.
     let schedule = "skep.schedule=0 3 29 2 *";
     let words = "service create --name leap --mode replicated-job --label";
     let words: Vec<&str> = words
@@ -163,7 +163,7 @@ fn labels_ask_for_what_swarm_never_had() {
         .collect();
     let made = board.skep(&words);
     assert!(made.ok().contains("when its schedule says"), "{made}");
-    // Docker's client has it run all the same.
+    // `service update --force` from the docker client runs the job outside its schedule.
     let force = ["service", "update", "--detach", "--force", "shop_nightly"];
     board.docker(&force).ok();
     until("the web runs", || {
@@ -176,19 +176,19 @@ fn labels_ask_for_what_swarm_never_had() {
     });
     let why = "shop_busy was scaled from 1 to 2: each task uses ";
     assert!(busy.err.contains(why), "{busy}");
-    // The file has one still.
+    // The stack file still specifies one replica.
     let again = board.skep(&deploy);
     assert!(again.ok().contains("Updating service shop_busy"), "{again}");
     assert!(again.err.contains("shop_busy has 2 replicas"), "{again}");
     assert_eq!(states("shop_busy").out.matches("Running").count(), 2);
 }
 
-/// What is deployed first, and what is left of it then.
+/// The stack as first deployed. `FEWER` is the same stack with one service removed.
 const MORE: &str = "services: {web: {image: 'web:1'}, old: {image: 'web:1'}}";
 const FEWER: &str = "services: {web: {image: 'web:1'}}";
 
 #[test]
-fn services_go_and_images_are_looked_up_as_the_flags_say() {
+fn stack_deploy_honors_prune_and_resolve_image() {
     let board = Board::start("flags");
     board.load("web1");
     board.load("busybox");
@@ -229,7 +229,7 @@ fn services_go_and_images_are_looked_up_as_the_flags_say() {
             ["flags_web"]
         );
 
-        // The tag is another image's now, and the file says the same.
+        // Point the tag at another image and leave the stack file unchanged.
         board.docker(&["tag", "busybox", "web:1"]).ok();
         for flag in ["never", "changed"] {
             deploy(FEWER, &["--resolve-image", flag]);

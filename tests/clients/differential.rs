@@ -12,7 +12,7 @@ fn config(board: &Board, client: Client, words: &[&str]) -> Ran {
         .current_dir(board.folder()))
 }
 
-/// Whatever Docker reads, skep must print in the same way.
+/// Checks that skep prints the same output as Docker for every file that Docker accepts.
 fn compare(seeds: u64, files: fn(u64) -> [(&'static str, String); 2]) {
     let board = Board::prepare(&Arc::new(Lan::new()), "one");
     let (mut read, mut wrong) = (0, Vec::new());

@@ -1,9 +1,9 @@
-//! Images through the socket: every form of archive goes in, the same bytes
-//! come out, dockerd takes them, and refusals are in Docker's words.
+//! Tests images through the API socket: every archive format loads, saved images have the same
+//! bytes, dockerd accepts them, and errors use Docker's messages.
 //!
-//! How: the sample web server is turned into other formats by skopeo and
-//! umoci, whose output is what people have. dockerd 20.10 is asked on a store
-//! of its own, as it believes layers it has seen before.
+//! skopeo and umoci convert the sample web server to other formats, because users have the output
+//! of these tools. dockerd 20.10 runs with a fresh store, because it does not verify layers that it
+//! already has.
 
 use crate::containers::by_both;
 use skep_tests::{Board, Client, Peer, Ran, docker, run, run_with_input, sample, until};
@@ -12,13 +12,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// An offline node gives up on a registry by then, and then goes on with what is
-/// here; Swarm waits 20 seconds a task.
+/// An offline node must give up on a registry within this time and use the local image. Swarm waits
+/// 20 seconds per task.
 const SOON: Duration = Duration::from_secs(12);
-/// What is here is told without asking anybody.
+/// Time limit for looking up a local image, which must not contact a registry.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
-/// A folder of archives, gone with its board.
+/// A node and a directory of archives that is removed with the node.
 struct Workshop {
     board: Board,
     folder: PathBuf,
@@ -45,7 +45,7 @@ impl Workshop {
         ran
     }
 
-    /// The sample as `L`, an OCI layout whose tag is `web`.
+    /// Converts the sample image to an OCI layout in `L`, tagged `web`.
     fn layout(&self) {
         let from = sample("web1");
         self.sh(&format!(
@@ -61,7 +61,7 @@ impl Workshop {
 }
 
 #[test]
-fn archives_of_every_form_are_the_same_image() {
+fn every_archive_format_loads_as_the_same_image() {
     let shop = Workshop::new();
     shop.layout();
     shop.sh("skopeo copy -q oci:L:web docker-archive:old.tar:form/old:1");
@@ -96,7 +96,7 @@ fn archives_of_every_form_are_the_same_image() {
 }
 
 #[test]
-fn several_layers_with_whiteouts_look_as_they_should() {
+fn whiteouts_hide_the_files_of_lower_layers() {
     let shop = Workshop::new();
     shop.layout();
     shop.sh("umoci unpack --image L:web b && mkdir -p b/rootfs/old b/rootfs/kept && touch b/rootfs/old/x b/rootfs/kept/a");
@@ -118,7 +118,7 @@ fn several_layers_with_whiteouts_look_as_they_should() {
 }
 
 #[test]
-fn both_clients_keep_images() {
+fn both_clients_tag_save_load_import_and_prune_images() {
     for client in Client::BOTH {
         keeps_images(client);
     }
@@ -195,7 +195,7 @@ fn keeps_images(client: Client) {
 }
 
 #[test]
-fn what_a_container_changed_becomes_an_image() {
+fn commit_turns_container_changes_into_an_image() {
     by_both(|told| {
         let line = "echo new >/etc/new; rm /etc/group; rm -r /var; mkdir /var; \
                     echo x >/data/x; exec sleep 1d";
@@ -205,7 +205,7 @@ fn what_a_container_changed_becomes_an_image() {
             (changed.code == 0).then_some(())
         });
         let made = told.name("own/made");
-        // Only what is there as it should be lets it say the word.
+        // Prints exactly "new" only if the image has the expected files.
         let look = "CMD ls /var /data | grep -v :; test -e /etc/group || cat /etc/new";
         let commit = ["commit", "-a", "me", "-m", "why", "-c", look, &name, &made];
         let id = told.say(&commit).ok().to_owned();
@@ -232,10 +232,10 @@ fn what_a_container_changed_becomes_an_image() {
 }
 
 #[test]
-fn a_container_goes_on_whose_commit_was_cut_short() {
+fn interrupted_commit_does_not_leave_the_container_paused() {
     let mut board = Board::start("one");
     board.load("busybox");
-    // Long to read, and no room taken.
+    // A sparse file: slow to read, but uses no disk space.
     let big = "dd if=/dev/zero of=/big bs=1 count=0 seek=16G; touch /made; exec sleep 1d";
     for (name, line) in [("held", big), ("paused", "exec sleep 1d")] {
         let run = ["run", "-d", "--name", name, "busybox", "sh", "-c", line];
@@ -275,7 +275,7 @@ fn a_container_goes_on_whose_commit_was_cut_short() {
 }
 
 #[test]
-fn dockerd_takes_what_is_saved_and_gives_it_back() {
+fn saved_images_round_trip_through_dockerd() {
     let shop = Workshop::new();
     shop.layout();
     shop.sh("skopeo copy -q --dest-compress-format zstd oci:L:web oci-archive:z.tar:packed:1");
@@ -304,7 +304,7 @@ fn dockerd_takes_what_is_saved_and_gives_it_back() {
 }
 
 #[test]
-fn broken_archives_and_names_are_refused_in_words() {
+fn rejects_broken_archives_and_invalid_names() {
     let shop = Workshop::new();
     let whole = fs::read(sample("web1")).expect("the sample");
     fs::write(shop.path("cut.tar"), &whole[..whole.len() / 2]).expect("a cut archive");
@@ -334,7 +334,7 @@ fn broken_archives_and_names_are_refused_in_words() {
 }
 
 #[test]
-fn no_network_is_waited_for_long() {
+fn pull_gives_up_quickly_without_a_network() {
     let shop = Workshop::new();
     shop.board.load("web1");
     let start = Instant::now();
@@ -355,7 +355,7 @@ fn no_network_is_waited_for_long() {
         .expect("a digest")
         .to_owned();
     assert!(start.elapsed() < AT_ONCE, "it took {:?}", start.elapsed());
-    // Pinned as a service pins it.
+    // Pin the image by digest, as a service does.
     let pinned = format!("web:1@{digest}");
     let id = shop.docker(&["inspect", "-f", "{{.Id}}", &pinned]);
     assert_eq!(
@@ -365,11 +365,11 @@ fn no_network_is_waited_for_long() {
 }
 
 #[test]
-fn a_killed_agent_leaves_the_image_whole_or_absent() {
+fn agent_crash_during_load_leaves_no_partial_image() {
     let mut shop = Workshop::new();
     let whole = fs::read(sample("web1")).expect("the sample");
     let half = whole.len() / 2;
-    // The load is in the middle when the agent dies: its input has not ended.
+    // Keep stdin open so that the load is in progress when the agent is killed.
     let mut load = shop.board.client_command(Client::Docker);
     let mut load = load
         .arg("load")
@@ -428,7 +428,7 @@ fn a_root_file_system_is_imported_in_every_compression() {
 }
 
 #[test]
-fn a_file_that_is_no_tar_archive_is_named_for_what_it_is() {
+fn error_names_the_format_of_a_file_that_is_not_a_tar_archive() {
     let shop = Workshop::new();
     let text = "words ".repeat(200);
     for (start, what) in [

@@ -1,4 +1,4 @@
-//! What a container says: kept here, and told to log servers.
+//! Tests container logs: local storage and forwarding to log servers.
 
 use crate::containers::{COUNTER, by_both};
 use crate::told::Told;
@@ -10,16 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[test]
-fn what_it_says_is_kept_as_asked() {
+fn logs_honor_read_flags_and_driver_options() {
     by_both(|told| {
-        // One stream after the other: between two there is no order.
+        // Sleep between writes, because stdout and stderr are not ordered relative to each other.
         let line = "echo two >&2; sleep 0.3; echo one; sleep 0.3; echo three";
         let name = told.runs(
             "talker",
             &["--label", "who=me", "--log-opt", "labels=who"],
             line,
         );
-        // It follows to the container's end.
+        // `logs -f` follows until the container exits.
         assert_eq!(told.say(&["logs", "-f", &name]).lines(), ["one", "three"]);
         told.say(&["wait", &name]).ok();
         let logs = told.say(&["logs", &name]);
@@ -44,7 +44,7 @@ fn what_it_says_is_kept_as_asked() {
         );
         told.removed(&name);
 
-        // A ring of two files of 10 kB each: the end is there, the beginning gone.
+        // Rotation with two files of 10 kB each keeps the last lines and drops the first.
         let ring = ["--log-opt", "max-size=10k", "--log-opt", "max-file=2"];
         let line = "i=0; while [ $i -lt 5000 ]; do i=$((i+1)); echo line $i; done";
         let name = told.runs("ring", &ring, line);
@@ -71,7 +71,7 @@ fn what_it_says_is_kept_as_asked() {
     });
 }
 
-/// Both servers are the test's own; what they get stays to be read here, too.
+/// The test itself acts as syslog and journald. Forwarded lines also remain readable with `logs`.
 #[test]
 fn log_servers_get_every_line() {
     const JOURNAL: &str = "/run/systemd/journal";
@@ -138,7 +138,7 @@ fn log_servers_get_every_line() {
             .exits(125)
             .refuses("failed to initialize logging driver: dial tcp 127.0.0.1:1: connect: connection refused");
     });
-    // A server that is gone holds nobody up.
+    // Losing the log server does not block the container.
     let told = Told {
         board: &board,
         client: Client::Docker,
@@ -152,10 +152,10 @@ fn log_servers_get_every_line() {
     until("it counts on", || (count() > before + 20).then_some(()));
 }
 
-/// Docker's client has no words for that, but its API has, and what its client
-/// updates beside it stays.
+/// The docker client has no flag for the default log driver, so the test sets it through the API. A
+/// later `swarm update` must preserve it.
 #[test]
-fn services_log_as_the_swarm_says_unless_they_say_how() {
+fn services_use_the_default_log_driver_unless_they_set_one() {
     let board = Board::start("one");
     board.load("busybox");
     board.docker(&["swarm", "init"]).ok();

@@ -1,4 +1,4 @@
-//! Other people's clients against the socket: docker's, beside our own.
+//! Tests third-party clients such as docker against the API socket, alongside skep's own client.
 
 mod anywhere;
 mod bundles;

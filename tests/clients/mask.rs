@@ -1,16 +1,16 @@
-//! Texts of clients without what is chance in them: ids, digests, moments,
-//! ages, certificates. Knows no engine and no line that was said.
+//! Masks the parts of client output that vary between runs: IDs, digests, timestamps, ages and
+//! certificates. Masking does not depend on the engine or the command.
 
 use serde_json::Value;
 
-/// A text with its chance masked, line by line.
+/// Masks the varying parts of `text`, line by line.
 pub(super) fn chance(text: &str) -> String {
     let text = without_rpc(text);
     let lines: Vec<String> = without_pem(&text).map(mask_line).collect();
     lines.join("\n")
 }
 
-/// Where it is not a part of another word.
+/// Replaces `word` wherever it is not part of a longer word.
 pub(super) fn replace_word(text: &str, word: &str, with: &str) -> String {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     let (mut replaced, mut rest) = (String::new(), text);
@@ -27,7 +27,7 @@ pub(super) fn replace_word(text: &str, word: &str, with: &str) -> String {
     replaced + rest
 }
 
-/// swarmkit's answers cross a wire within dockerd, and say so.
+/// Removes the gRPC error prefix that dockerd adds to swarmkit's errors.
 fn without_rpc(text: &str) -> String {
     let mut text = text.to_owned();
     while let Some(at) = text.find("rpc error: code = ") {
@@ -57,8 +57,8 @@ fn mask_line(line: &str) -> String {
     mask_words(line)
 }
 
-/// Without the image's platforms, which skep knows and dockerd would ask a
-/// registry for, and without a moment that is no RFC 3339.
+/// Masks all strings and removes two fields: `Platforms`, which skep knows but dockerd would fetch
+/// from a registry, and `CreatedAt`, which is not in RFC 3339 format.
 fn mask_json(value: &mut Value) {
     match value {
         Value::String(text) => *text = mask_words(text),
@@ -71,7 +71,7 @@ fn mask_json(value: &mut Value) {
     }
 }
 
-/// Ids, digests, moments and ages.
+/// Masks IDs, digests, timestamps and ages.
 fn mask_words(line: &str) -> String {
     let words: Vec<String> = line.split_whitespace().map(mask_word).collect();
     let mut kept: Vec<&str> = Vec::new();
@@ -123,7 +123,7 @@ fn mask_word(word: &str) -> String {
     }
 }
 
-/// `2026-01-31T`.
+/// Returns true for a prefix such as `2026-01-31T`.
 fn is_date(bytes: &[u8]) -> bool {
     bytes.iter().enumerate().all(|(at, byte)| match at {
         4 | 7 => *byte == b'-',
@@ -132,7 +132,7 @@ fn is_date(bytes: &[u8]) -> bool {
     })
 }
 
-/// Short ids have 12 letters, those of the swarm 25, others 64.
+/// Masks a token that looks like an ID. Short IDs have 12 characters, swarm IDs 25 and others 64.
 fn mask_token(token: &str) -> &str {
     let plain = token
         .bytes()

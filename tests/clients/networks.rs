@@ -1,5 +1,5 @@
-//! What `network` says about one node's networks, beside dockerd and by both
-//! clients: mostly why something is refused.
+//! Compares `network` commands on one node with dockerd, using both clients. Most cases check error
+//! messages.
 
 use super::words::{Agree, OLDER, Side, compare};
 use Agree::{All, Clients};
@@ -7,7 +7,7 @@ use skep_tests::{Board, Client, Peer};
 
 const NAMES: &str = "skep names the network, Docker two ids, one of which nobody has seen";
 
-/// Networks that there are on both engines.
+/// Commands that create the same networks on both engines.
 const STORY: &[&str] = &[
     "network create --subnet 10.1.0.0/24 --label a=b one",
     "network create --internal -o com.docker.network.bridge.name=mine two",
@@ -84,7 +84,7 @@ const LINES: &[(&str, Agree)] = &[
         All,
     ),
     ("network create -d macvlan -o parent=eth0.5000 x", All),
-    // Settings of others.
+    // Config-only networks.
     ("network create --config-from nope x", All),
     ("network create --config-only --config-from settings x", All),
     (
@@ -138,7 +138,7 @@ const LINES: &[(&str, Agree)] = &[
     ("network prune -f --filter until=10m", All),
     ("network prune -f --filter label=b", All),
     ("network prune -f --filter nope=1", All),
-    // Who joins.
+    // Connecting and disconnecting.
     ("network connect nope nope", All),
     ("network connect bridge nope", All),
     ("network disconnect bridge nope", All),
@@ -147,7 +147,7 @@ const LINES: &[(&str, Agree)] = &[
 ];
 
 #[test]
-fn networks_are_refused_and_listed_in_dockers_words() {
+fn network_errors_and_listings_match_docker() {
     let (peer, board) = (Peer::start(), Board::start("nets"));
     let theirs = Side::new(peer.address().to_string(), |words| peer.docker(words));
     let [ours, own] = Client::BOTH.map(|client| {
