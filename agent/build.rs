@@ -1,11 +1,10 @@
-//! Gives the program the time it was built at: a board whose clock says 1970
-//! knows that it is later than that.
+//! Embeds the build time, as a lower bound for the current time on a node whose clock reads 1970.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 fn main() {
-    // Reproducible builds name their time; else it is taken once per build
-    // folder, for a lower bound need not be sharp.
+    // Reproducible builds set the time. Otherwise it is taken once per build directory, which is
+    // precise enough for a lower bound.
     println!("cargo:rerun-if-env-changed=SOURCE_DATE_EPOCH");
     let named = std::env::var("SOURCE_DATE_EPOCH").ok();
     let seconds = named.and_then(|text| text.parse().ok()).unwrap_or_else(|| {

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Connections at a time. Each costs one descriptor and about 100 KiB.
+/// Maximum concurrent connections. Each costs one descriptor and about 100 KiB.
 pub(super) const CONNECTIONS_MAX: usize = 512;
-/// The same over TCP, where each also costs a thread.
+/// Maximum concurrent TCP connections. Each also costs a thread.
 pub(super) const FAR_CONNECTIONS_MAX: usize = 64;
 /// Connections beyond the limit. More wait in the kernel's listen backlog.
 const OVERFLOW_MAX: usize = 32;
-/// How the patterns of routes end whose answer can last for ever.
+/// Suffixes of the route patterns whose responses can stream indefinitely.
 const STREAMS: [&str; 6] = [
     "/attach",
     "/events",
@@ -26,7 +26,7 @@ const STREAMS: [&str; 6] = [
     "/exec/{id}/start",
 ];
 
-/// The connections of one group of listeners; clones share them.
+/// Connection slots of one group of listeners. Clones share the slots.
 #[derive(Clone)]
 pub(super) struct Places {
     limit: usize,
@@ -35,13 +35,13 @@ pub(super) struct Places {
     is_logged: Arc<AtomicBool>,
 }
 
-/// Held for as long as a connection lasts.
+/// A connection slot, held until the connection closes.
 pub(super) struct Place {
     _guard: SemaphoreGuardArc,
     overflow: Option<Overflow>,
 }
 
-/// Marks the requests of a connection beyond the limit, which it holds.
+/// Marks the requests of a connection beyond the limit. The field is that limit.
 #[derive(Clone, Copy)]
 pub(super) struct Overflow(usize);
 

@@ -1,9 +1,8 @@
-//! This node's own containers on networks of the swarm: the leader gives each
-//! its address, and gets it back when the container is erased.
+//! Attaches this node's standalone containers to swarm networks. The leader allocates their
+//! addresses, which are released when the container is removed.
 //!
-//! Invariant: whoever has an address of the leader's is a container that this
-//! node has: it is made first, then asked for, and what is asked for in vain
-//! is given back by and by.
+//! Invariant: a container is created before its address is requested. Addresses of containers that
+//! do not exist on this node are eventually released.
 
 use super::call::Call;
 use super::networks::{all, find};
@@ -22,14 +21,14 @@ use skep_control::request::Attach;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Among nodes.
+/// Route for node-to-node requests.
 const ATTACHMENTS: &str = "/skep/v1/attachments";
-/// A network that was made a moment ago on another node is known here by then.
+/// How long to wait for a network just created on another node to become known here.
 const NEWS_PATIENCE: Duration = Duration::from_secs(2);
-/// Between two looks for it.
+/// Poll interval while waiting for that network.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 
-/// A network of the swarm, with what the user wants on it.
+/// A swarm network and the endpoint settings requested for it.
 pub(super) type Wish = (Network, EndpointSettings);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -61,8 +60,8 @@ async fn leave<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-/// Another node asks for its own containers only: a stolen one would take or
-/// free everybody's addresses.
+/// Rejects a peer's request for another node's container. Otherwise a compromised node could
+/// allocate or release any container's addresses.
 fn its_own(peer: Option<&NodeId>, owner: &NodeId) -> Result<()> {
     match peer {
         Some(peer) if peer != owner => Err(Error::forbidden(format!(
@@ -90,11 +89,11 @@ async fn leave_here<B: Backend>(
     Ok(())
 }
 
-/// Takes the networks of the swarm out of what a new container asks for: it
-/// joins them once it has an id, for that is what addresses are given to.
+/// Removes the swarm networks from a create request and returns them. Addresses are allocated by
+/// container ID, so the container joins these networks after creation.
 ///
 /// # Errors
-/// One of them is for services alone.
+/// One of the networks is not attachable.
 pub(super) async fn withhold<B: Backend>(
     node: &B,
     create: &mut ContainerCreate,
@@ -115,7 +114,7 @@ pub(super) async fn withhold<B: Backend>(
     let networks = all(node).await;
     let mut wishes: Vec<Wish> = Vec::new();
     for name in named {
-        // One that is not there is the creation's to refuse.
+        // Container creation reports unknown networks.
         let Ok(found) = find(networks.clone(), &name, "") else {
             continue;
         };
@@ -127,7 +126,7 @@ pub(super) async fn withhold<B: Backend>(
         }
         let settings = endpoints.remove(&name).unwrap_or_default();
         match wishes.iter_mut().find(|(of, _)| of.id == found.network.id) {
-            // By name and by id.
+            // The network was given both by name and by ID.
             Some((_, wish)) if *wish == EndpointSettings::default() => *wish = settings,
             Some(_) => {}
             None => wishes.push((found.network, settings)),
@@ -146,11 +145,10 @@ fn check(network: &Network) -> Result<()> {
     }
 }
 
-/// Joins a new container to the networks that were withheld. A container that
-/// cannot join is none.
+/// Connects a new container to the withheld networks. Removes the container on failure.
 ///
 /// # Errors
-/// The leader has no address, or is out of reach.
+/// The leader has no free address or is unreachable.
 pub(super) async fn join<B: Backend>(
     node: &B,
     container: &ContainerId,
@@ -172,11 +170,11 @@ pub(super) async fn join<B: Backend>(
     Ok(())
 }
 
-/// Puts a container on a network of the swarm.
+/// Connects a container to a swarm network.
 ///
 /// # Errors
-/// The network is for services alone, the leader has no address for it or is
-/// out of reach, or the container cannot join.
+/// The network is not attachable, the leader has no free address or is unreachable, or the local
+/// connect fails.
 pub(super) async fn connect<B: Backend>(
     node: &B,
     container: &ContainerId,
@@ -214,7 +212,7 @@ pub(super) async fn connect<B: Backend>(
             Err(error) if error.kind == Kind::NotFound && Instant::now() < until => {
                 smol::Timer::after(LOOK_PAUSE).await;
             }
-            // It is on that network already, with that very address.
+            // The container is already connected with this address, so do not release it.
             Err(error) if matches!(error.kind, Kind::Conflict | Kind::Forbidden) => {
                 return Err(error);
             }
@@ -238,8 +236,8 @@ fn give(settings: &mut EndpointSettings, addresses: &[Address]) {
     }
 }
 
-/// A container's addresses are free again, on one network or on all. When the
-/// leader is out of reach it is told later, by [`give_back_of_the_gone`].
+/// Releases a container's addresses on one network or on all. If the leader is unreachable,
+/// [`give_back_of_the_gone`] retries later.
 pub(super) async fn give_back<B: Backend>(
     node: &B,
     container: &ContainerId,
@@ -258,7 +256,7 @@ pub(super) async fn give_back<B: Backend>(
     }
 }
 
-/// Gives back the addresses of containers that this node has no more.
+/// Releases the addresses of containers that no longer exist on this node.
 pub(crate) async fn give_back_of_the_gone<B: Backend>(node: &B) {
     let attached = node.view(|view| {
         let attached = view.attachments().into_iter();
@@ -270,7 +268,7 @@ pub(crate) async fn give_back_of_the_gone<B: Backend>(node: &B) {
     if attached.is_empty() {
         return;
     }
-    // Looked at later: a container is there before it is attached.
+    // List containers after attachments, because a container exists before it is attached.
     let there = node.containers(false).await.into_iter();
     let there: BTreeSet<ContainerId> = there.map(|container| container.id).collect();
     for gone in attached.difference(&there) {
@@ -283,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_leader_gives_is_what_the_container_asks_its_node_for() {
+    fn allocated_addresses_are_copied_to_the_endpoint_settings() {
         let mut settings = EndpointSettings::default();
         let address = |ip: &str| Address {
             network: "n".into(),
@@ -299,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_asks_for_its_own_containers() {
+    fn a_node_may_attach_only_its_own_containers() {
         let (one, two) = (NodeId::from("n1"), NodeId::from("n2"));
         assert!(its_own(None, &one).is_ok(), "this node's own client");
         assert!(its_own(Some(&one), &one).is_ok());
@@ -307,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_services_is_refused_in_dockers_words() {
+    fn rejects_a_non_attachable_network_with_dockers_message() {
         let mut network = Network::default();
         network.spec.name = "net".into();
         let refused = check(&network).expect_err("not attachable");

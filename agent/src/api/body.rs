@@ -1,9 +1,8 @@
-//! A request's body that is read to its end, whatever its handler does.
+//! A request body that is drained even if the handler does not read it.
 //!
-//! A refusal is often known before the body is read. A connection that closes
-//! with half a request unread breaks the client's write, and many clients then
-//! tell of the broken pipe and not of the refusal. What a handler leaves is
-//! therefore read and dropped in the background, within limits.
+//! A request is often rejected before its body is read. Closing the connection then fails the
+//! client's write, and many clients report the broken pipe instead of the error response. The rest
+//! of the body is therefore read and discarded in the background, within limits.
 
 use hyper::body::{Body as _, Buf as _, Bytes, Frame, Incoming};
 use smol::future::FutureExt as _;
@@ -12,28 +11,27 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// A client that has been answered stops sending soon; one that does not is
-/// cut off after so long, or so many bytes.
+/// Time and byte limits for draining. A client that keeps sending beyond them is disconnected.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_BYTES_MAX: usize = 256 << 20;
 
-/// Moves as many bytes as there is room for; gives how many.
+/// Moves as many bytes as fit into `to` and returns the count.
 pub(super) fn move_on(from: &mut Bytes, to: &mut [u8]) -> usize {
     let count = to.len().min(from.len());
     from.copy_to_slice(to.get_mut(..count).unwrap_or_default());
     count
 }
 
-/// Requests with a large body in memory that are handled at the same time.
+/// Limits how many requests with a large in-memory body are handled concurrently.
 static LARGE_REQUESTS: Semaphore = Semaphore::new(4);
 
 pub(super) struct RequestBody(Source, Option<SemaphoreGuard<'static>>);
 
 enum Source {
     Coming(Incoming),
-    /// Another node's answer: dropped is not read.
+    /// Another node's response. It is not drained on drop.
     Answer(Incoming),
-    /// Read already, to be read once more.
+    /// A buffered body, to be read again.
     Here(Bytes),
     Gone,
 }
@@ -43,25 +41,25 @@ impl RequestBody {
         Self(Source::Coming(body), None)
     }
 
-    /// The body of another node's answer, which ends when nobody reads it.
+    /// Wraps another node's response body, which is aborted on drop.
     pub(super) fn cut(body: Incoming) -> Self {
         Self(Source::Answer(body), None)
     }
 
-    /// A body that was read already.
+    /// Wraps a buffered body.
     pub(super) fn read(bytes: Bytes) -> Self {
         Self(Source::Here(bytes), None)
     }
 
-    /// Waits until few other large bodies are in memory. The turn lasts until this
-    /// body is dropped, which is when its request is answered.
+    /// Acquires a permit to buffer a large body. The permit is held until this body is dropped,
+    /// which happens when the request is answered.
     pub(super) async fn take_turn(&mut self) {
         if self.1.is_none() && matches!(self.0, Source::Coming(_)) {
             self.1 = Some(LARGE_REQUESTS.acquire().await);
         }
     }
 
-    /// There is nothing, or nothing more.
+    /// Returns true if no data remains.
     pub(super) fn is_ended(&self) -> bool {
         match &self.0 {
             Source::Coming(body) | Source::Answer(body) => body.is_end_stream(),
@@ -70,7 +68,7 @@ impl RequestBody {
         }
     }
 
-    /// The next piece of data; `None` at the end.
+    /// Polls for the next chunk of data. Yields `None` at the end.
     pub(super) fn poll_piece(
         &mut self,
         context: &mut Context<'_>,
@@ -101,7 +99,7 @@ fn poll_data(body: &mut Incoming, context: &mut Context<'_>) -> Poll<Option<hype
         match next.map(|frame| frame.map(Frame::into_data)) {
             None => return Poll::Ready(None),
             Some(Ok(Ok(data))) => return Poll::Ready(Some(Ok(data))),
-            // Trailers: nobody asked for any.
+            // Ignore trailers.
             Some(Ok(Err(_))) => {}
             Some(Err(error)) => return Poll::Ready(Some(Err(error))),
         }

@@ -1,7 +1,7 @@
-//! One request, as a handler gets it.
+//! The request type that handlers receive.
 //!
-//! Invariant: nothing of the request is in memory but its head until a handler
-//! asks for it, and then never more than a named limit.
+//! Invariant: only the request head is in memory until a handler reads the body, and a buffered
+//! body never exceeds an explicit limit.
 
 use super::body::{RequestBody, move_on};
 use super::filters::Filters;
@@ -24,43 +24,42 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// A JSON body: the largest is a config of 1000 KiB in base64 (1.4 MB).
+/// Maximum size of a JSON body. The largest valid one is a 1000 KiB config in base64 (1.4 MB).
 pub(super) const JSON_BYTES_MAX: usize = 4 << 20;
-/// A body of more bytes waits for its turn: see [`RequestBody::take_turn`].
+/// A larger body needs a permit: see [`RequestBody::take_turn`].
 const LARGE_BODY_BYTES: usize = 128 << 10;
-/// Values in a JSON body. Each takes some 64 bytes once it is parsed, however short
+/// Maximum number of values in a JSON body. Each takes about 64 bytes once parsed, however short
 /// its text is.
 const JSON_VALUES_MAX: usize = 1_000_000;
-/// An object counts as so many values, for its map allocates room for eleven.
+/// An object counts as this many values, because its map allocates space for eleven.
 const VALUES_PER_OBJECT: usize = 10;
-/// A body that is kept in memory must be here by then; a client that sends it
-/// byte by byte is cut off.
+/// Timeout for receiving a buffered body, so that a slow client cannot hold it open.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where clients send their login for a registry.
+/// Header in which clients send registry credentials.
 const REGISTRY_AUTH: &str = "x-registry-auth";
 
-/// Who asks.
+/// The source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// Somebody at one of this node's sockets.
+    /// A client on one of this node's sockets.
     Client,
-    /// Another node, for its own client: never passed on a second time, so
-    /// that nodes that believe different things send nothing in circles.
+    /// Another node, forwarding for its client. The request is never forwarded again, so nodes with
+    /// different views of the cluster cannot create a loop.
     Peer,
-    /// The same, but one that may only read, and sees no secrets.
+    /// Like `Peer`, but read-only and without access to secrets.
     Reader,
-    /// The same, but one that may only ask what its own containers need.
+    /// Like `Peer`, but limited to the requests that the node's own containers need.
     Limited,
 }
 
 impl Origin {
-    /// Another node.
+    /// Returns true if the request comes from another node.
     pub(super) fn is_node(self) -> bool {
         self != Self::Client
     }
 
-    /// Returns whether it may see tokens, secrets and environments.
+    /// Returns whether the caller may see tokens, secrets and environment variables.
     pub(super) fn is_trusted(self) -> bool {
         matches!(self, Self::Client | Self::Peer)
     }
@@ -69,10 +68,10 @@ impl Origin {
 /// Names and values of a route's parameters.
 pub(super) type Params = Vec<(&'static str, String)>;
 
-/// A request before it is known who answers it.
+/// A request that has not yet been assigned to the node that handles it.
 pub(super) struct Asked {
     pub(super) origin: Origin,
-    /// The minor number of the API's version.
+    /// Minor API version.
     pub(super) version: u16,
     pub(super) params: Params,
     pub(super) head: Parts,
@@ -96,7 +95,7 @@ impl Asked {
         }
     }
 
-    /// Returns a copy with a body that was read already, for one try of a handler.
+    /// Returns a copy with a buffered body, for one attempt of a handler.
     pub(super) fn with_body(&self, body: Bytes) -> Self {
         Self {
             origin: self.origin,
@@ -108,7 +107,7 @@ impl Asked {
         }
     }
 
-    /// What the route's pattern calls `{id}`.
+    /// Returns the route's `{id}` parameter.
     pub(super) fn id(&self) -> &str {
         let id = self.params.iter().find(|(name, _)| *name == "id");
         id.map_or("", |(_, value)| value)
@@ -118,22 +117,22 @@ impl Asked {
 pub(super) struct Call<B> {
     pub(super) node: B,
     pub(super) origin: Origin,
-    /// The node that asks, where it is another one.
+    /// The requesting node, if it is not this one.
     pub(super) peer: Option<NodeId>,
-    /// Where a client of this node is.
+    /// The socket of a local client.
     pub(super) socket: Option<UnixStream>,
     pub(super) query: Query,
-    /// The minor number of the API version asked for; the newest without one.
+    /// Requested minor API version. Defaults to the newest.
     pub(super) version: u16,
     pub(super) params: Params,
     registry_auth: Option<HeaderValue>,
     pub(super) body: RequestBody,
-    /// The connection itself, when the client asked to take it over.
+    /// The underlying connection, if the client requested an upgrade.
     pub(super) upgrade: Option<OnUpgrade>,
 }
 
 impl<B> Call<B> {
-    /// A parameter of the route's pattern.
+    /// Returns a route parameter, or an empty string.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params
             .iter()
@@ -141,7 +140,7 @@ impl<B> Call<B> {
             .map_or("", |(_, value)| value)
     }
 
-    /// Who a registry is to know the client as, if it said so.
+    /// Returns the registry credentials that the client sent, if any.
     pub(super) fn login(&self) -> Result<Option<Login>> {
         match &self.registry_auth {
             None => Ok(None),
@@ -152,17 +151,17 @@ impl<B> Call<B> {
         }
     }
 
-    /// The `filters` parameter, of these keys only.
+    /// Parses the `filters` parameter and rejects keys not in `known`.
     pub(super) fn filters(&self, known: &[&str]) -> Result<Filters> {
         Filters::parse(self.query.text("filters"), known)
     }
 
-    /// The body as JSON; nulls count as absent, as they do in Go.
+    /// Parses the body as JSON. Nulls count as absent, as in Go.
     pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T> {
         parse_json(&self.bytes(JSON_BYTES_MAX).await?)
     }
 
-    /// The same, where no body at all is the default.
+    /// Like `json`, but an empty body yields the default value.
     pub(super) async fn optional_json<T: DeserializeOwned + Default>(&mut self) -> Result<T> {
         let bytes = self.bytes(JSON_BYTES_MAX).await?;
         if bytes.iter().all(u8::is_ascii_whitespace) {
@@ -171,12 +170,12 @@ impl<B> Call<B> {
         parse_json(&bytes)
     }
 
-    /// The whole body, refused above the limit.
+    /// Reads the whole body. Fails if it exceeds `limit` bytes.
     pub(super) async fn bytes(&mut self, limit: usize) -> Result<Vec<u8>> {
         whole(&mut self.body, limit).await
     }
 
-    /// The body as it comes.
+    /// Returns the body as a streaming reader.
     pub(super) fn into_reader(self) -> Reader {
         Box::pin(BodyReader {
             body: self.body,
@@ -185,7 +184,7 @@ impl<B> Call<B> {
     }
 }
 
-/// A body in memory, refused above the limit.
+/// Reads a body into memory. Fails if it exceeds `limit` bytes or times out.
 pub(super) async fn whole(body: &mut RequestBody, limit: usize) -> Result<Vec<u8>> {
     let late = async {
         smol::Timer::after(BODY_TIMEOUT).await;
@@ -217,7 +216,7 @@ pub(super) async fn next_piece(body: &mut RequestBody) -> Option<hyper::Result<B
     std::future::poll_fn(|context| body.poll_piece(context)).await
 }
 
-/// Names the field and what is wrong with it.
+/// Parses a JSON body. Errors name the invalid field.
 pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Err(Error::invalid(
@@ -244,7 +243,7 @@ fn count_values(json: &[u8]) -> usize {
             (true, b'\\') => is_escaped = true,
             (_, b'"') => is_in_string = !is_in_string,
             (false, b'{') => count += VALUES_PER_OBJECT,
-            // An array allocates room for four values.
+            // An array allocates space for four values.
             (false, b'[') => count += 2,
             (false, b',') => count += 1,
             _ => {}
@@ -253,7 +252,7 @@ fn count_values(json: &[u8]) -> usize {
     count
 }
 
-/// A part of a body; its nulls are stripped already.
+/// Deserializes a part of a body whose nulls are already removed.
 pub(super) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
     serde_path_to_error::deserialize(value).map_err(|e| {
         let path = e.path().to_string();
@@ -268,7 +267,7 @@ pub(super) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
     })
 }
 
-/// Docker's refusal of a word that a field does not know: `invalid Role: "x"`.
+/// Returns Docker's message for an unknown enum value, such as `invalid Role: "x"`.
 fn unknown_word(path: &str, reason: &str) -> Option<String> {
     let (_, rest) = reason.split_once("unknown variant `")?;
     let (word, known) = rest.split_once('`')?;
@@ -280,7 +279,7 @@ fn unknown_word(path: &str, reason: &str) -> Option<String> {
     Some(format!("invalid {field}: {word:?}{known}"))
 }
 
-/// Members whose keys are the user's own.
+/// Members with user-defined keys, whose case must be preserved.
 const MAPS: &[&str] = &[
     "Labels",
     "Options",
@@ -297,8 +296,8 @@ const MAPS: &[&str] = &[
     "Tmpfs",
 ];
 
-/// In Go's decoder a null leaves the field as it was, and the case of a name
-/// does not matter: docker-py writes `{"Mode": {"global": {}}}`.
+/// Mimics Go's decoder by removing nulls and capitalizing field names. For example, docker-py sends
+/// `{"Mode": {"global": {}}}`.
 fn as_go_reads(value: &mut Value) {
     match value {
         Value::Object(members) => {
@@ -320,7 +319,7 @@ fn as_go_reads(value: &mut Value) {
                 match member {
                     Value::Object(entries) if MAPS.contains(&name.as_str()) => {
                         entries.retain(|_, entry| !entry.is_null());
-                        // An entry is an object again, or a list of them.
+                        // Map values can themselves be objects or lists of objects.
                         entries.values_mut().for_each(as_go_reads);
                     }
                     other => as_go_reads(other),
@@ -370,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn names_may_begin_small_but_the_users_stay_as_they_are() {
+    fn lowercase_field_names_are_accepted_and_map_keys_are_preserved() {
         let spec: ServiceSpec = parse_json(
             br#"{"name":"a","Labels":{"tier":"x"},"Mode":{"global":{}},
                 "rollbackConfig":{"order":"start-first"}}"#,

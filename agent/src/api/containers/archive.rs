@@ -1,4 +1,4 @@
-//! Files in and out of a container: `docker cp`.
+//! Copies files into and out of a container (`docker cp`).
 
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply, empty};
@@ -11,7 +11,7 @@ use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
-/// Base64 of JSON that says what a path is.
+/// Header that holds a path's metadata as base64-encoded JSON.
 const STAT_HEADER: &str = "X-Docker-Container-Path-Stat";
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -69,7 +69,7 @@ fn with_stat(mut reply: Reply, stat: &PathStat) -> Result<Reply> {
     Ok(reply)
 }
 
-/// `st_mode` with the kinds of files where Go's `os.FileMode` has them.
+/// Converts `st_mode` to the bit layout of Go's `os.FileMode`.
 fn go_mode(mode: u32) -> u32 {
     let kind = match mode & 0o170_000 {
         0o040_000 => 1 << 31,
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_as_go_has_them() {
+    fn converts_st_mode_to_go_file_mode() {
         assert_eq!(go_mode(0o100_644), 0o644);
         assert_eq!(go_mode(0o040_755), 1 << 31 | 0o755);
         assert_eq!(go_mode(0o120_777), 1 << 27 | 0o777);

@@ -1,5 +1,5 @@
-//! `POST /containers/create`: Docker's body, checked and with every default
-//! that depends on neither the image nor the container's id.
+//! `POST /containers/create`: validates the request and fills in every default that depends on
+//! neither the image nor the container ID.
 
 use super::validate;
 use crate::api::attach;
@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use skep_control::model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
 
-/// Bytes of /dev/shm, as Docker gives.
+/// Docker's default size of /dev/shm.
 const SHM_BYTES_DEFAULT: i64 = 64 << 20;
 /// Below this version the client removes the container itself.
 const AUTO_REMOVE_SINCE: u16 = 25;
@@ -64,8 +64,8 @@ async fn other_volume_options<B: Backend>(node: &B, host: &HostConfig) -> Vec<St
     warnings
 }
 
-/// Docker's warning when the image is for another kind of machine. An unknown
-/// image is the creation's to refuse.
+/// Returns Docker's warning if the image is for another platform. An unknown image is reported by
+/// container creation instead.
 async fn foreign<B: Backend>(node: &B, image: &str) -> Option<String> {
     let (store, image) = (node.images().clone(), image.to_owned());
     let host = skep_images::Platform::host();
@@ -78,8 +78,8 @@ async fn foreign<B: Backend>(node: &B, image: &str) -> Option<String> {
     ))
 }
 
-/// Docker's body has the image's kind of settings at the top, the others in
-/// two members of their own.
+/// Parses Docker's body, which has the `Config` fields at the top level next to `HostConfig` and
+/// `NetworkingConfig`.
 fn parse(mut body: Value) -> Result<ContainerCreate> {
     let mut take = |name: &str| body.get_mut(name).map(Value::take).filter(|v| !v.is_null());
     let host: HostConfig = take("HostConfig").map_or(Ok(HostConfig::default()), |value| {
@@ -102,7 +102,7 @@ fn parse(mut body: Value) -> Result<ContainerCreate> {
     })
 }
 
-/// Before 1.44 the address was the container's, not its endpoint's.
+/// Moves the container-level MAC address used before API 1.44 to the endpoint settings.
 fn own_address(host: &HostConfig, networking: &mut NetworkingConfig, address: String) {
     let mode = host.network_mode.as_str();
     if matches!(mode, "host" | "none") || mode.starts_with("container:") {
@@ -127,7 +127,7 @@ fn within<T: serde::de::DeserializeOwned>(name: &str, value: Value) -> Result<T>
     })
 }
 
-/// Checks and fills in; returns the warnings.
+/// Validates the request, fills in defaults and returns the warnings.
 fn complete(create: &mut ContainerCreate, facts: &NodeFacts) -> Result<Vec<String>> {
     let ContainerCreate {
         config,
@@ -186,7 +186,7 @@ fn defaults(host: &mut HostConfig, facts: &NodeFacts) {
     }
 }
 
-/// `80` is `80/tcp`, in both places.
+/// Normalizes `80` to `80/tcp` in both the exposed ports and the port bindings.
 fn normalize_ports(config: &mut Config, host: &mut HostConfig) -> Result<()> {
     let exposed = std::mem::take(&mut config.exposed_ports);
     for (port, empty) in exposed {
@@ -201,7 +201,7 @@ fn normalize_ports(config: &mut Config, host: &mut HostConfig) -> Result<()> {
     Ok(())
 }
 
-/// Docker's rule for names.
+/// Validates a container name by Docker's rule.
 pub(super) fn checked_name(name: &str) -> Result<()> {
     let rest_ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     let ok = name.len() >= 2
@@ -215,7 +215,7 @@ pub(super) fn checked_name(name: &str) -> Result<()> {
     )))
 }
 
-/// What a process is told: its folder, environment and health check.
+/// Validates the working directory, environment, health check and stop timeout.
 fn check_process(config: &Config) -> Result<()> {
     if !config.working_dir.is_empty() && !config.working_dir.starts_with('/') {
         return Err(Error::invalid(format!(
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_body_of_the_docker_client() {
+    fn parses_and_completes_a_docker_cli_request() {
         let body = json!({
             "Image": "busybox", "Cmd": ["sh"], "Tty": true, "ExposedPorts": {"80": {}},
             "HostConfig": {"PortBindings": {"53/udp": [{"HostPort": "5353"}]}, "Memory": 16777216},
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_in_dockers_words() {
+    fn rejects_invalid_settings_with_dockers_messages() {
         let refusal = |body: Value| {
             complete(&mut parse(body).unwrap(), &facts())
                 .unwrap_err()

@@ -1,4 +1,4 @@
-//! `GET /containers/{id}/json`, to Docker's field and omission.
+//! `GET /containers/{id}/json`, with the same fields and omissions as Docker.
 
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply, null_empty, omit_empty};
@@ -87,7 +87,7 @@ fn health_json(health: &Health) -> Value {
     })
 }
 
-/// A value of the model as JSON; the model's types cannot fail to be that.
+/// Converts a model value to JSON. Serializing the model's types cannot fail.
 fn value_of(value: &impl serde::Serialize) -> Value {
     serde_json::to_value(value).unwrap_or(Value::Null)
 }
@@ -121,16 +121,16 @@ fn config_json(c: &Container) -> Value {
     null_empty(value, &["Env", "Cmd", "Entrypoint", "Volumes", "OnBuild"])
 }
 
-/// The address that was asked for on the container's first network: clients
-/// older than 1.44 look for it here, and Docker tells it to all.
+/// Returns the MAC address requested on the container's first network. Clients older than API 1.44
+/// read it from `Config`, and Docker reports it there for all versions.
 fn own_address(c: &Container) -> Option<&str> {
     let wishes = &c.create.networking.endpoints_config;
     let wish = wishes.get(c.create.host.network_mode.as_str())?;
     Some(wish.mac_address.as_str()).filter(|address| !address.is_empty())
 }
 
-/// The object without those of these members that nobody set: Go's pointers
-/// with `omitempty`, for which `false` and 0 are values.
+/// Removes the named members if they are null. This matches Go's `omitempty` on pointers, which
+/// keeps `false` and 0.
 fn omit_null(mut object: Value, names: &[&str]) -> Value {
     if let Value::Object(members) = &mut object {
         members.retain(|name, value| !value.is_null() || !names.contains(&name.as_str()));
@@ -206,7 +206,7 @@ pub(super) fn mount_json(mount: &MountPoint) -> Value {
     )
 }
 
-/// One network of a container.
+/// Returns the JSON for one of a container's network endpoints.
 pub(super) fn endpoint_json(endpoint: &EndpointSettings) -> Value {
     let mut value = null_empty(
         value_of(endpoint),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_leaves_out_or_makes_null() {
+    fn omits_or_nulls_empty_fields_as_docker_does() {
         let value = container_json(&container());
         let config = &value["Config"];
         for gone in [
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_is_told_even_if_it_is_nothing() {
+    fn reports_explicitly_set_fields_even_if_false_or_zero() {
         let mut c = container();
         let value = container_json(&c);
         assert!(value["HostConfig"].get("Init").is_none());
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_in_both_forms() {
+    fn reports_both_legacy_and_per_network_settings() {
         let value = container_json(&container());
         let settings = &value["NetworkSettings"];
         assert_eq!(settings["IPAddress"], "172.17.0.2");

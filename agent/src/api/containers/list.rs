@@ -54,7 +54,7 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::json(&summaries(&call.node, &containers).await))
 }
 
-/// What `system df` lists of the containers.
+/// Returns the container summaries for `system df`.
 pub(in crate::api) async fn usage_list<B: Backend>(node: &B) -> Vec<Value> {
     let mut containers = node.containers(true).await;
     containers.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
@@ -82,7 +82,7 @@ async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<Value>
         .collect()
 }
 
-/// What each image name means now.
+/// Resolves each image name to its current image ID.
 async fn image_ids<B: Backend>(node: &B, names: BTreeSet<String>) -> BTreeMap<String, String> {
     let store = node.images().clone();
     let resolve = move || {
@@ -96,7 +96,7 @@ async fn image_ids<B: Backend>(node: &B, names: BTreeSet<String>) -> BTreeMap<St
     crate::threads::unblock(resolve).await
 }
 
-/// The filters, with everything in them that must be looked up.
+/// The filters, with their container and image references resolved.
 struct Wanted {
     filters: Filters,
     all: bool,
@@ -207,8 +207,8 @@ fn health(c: &Container) -> &'static str {
         .map_or("none", |health| health.status.as_str())
 }
 
-/// Whether `80`, `80/tcp` or `80-90/udp` means this port; `inner` has its
-/// protocol.
+/// Returns whether a filter such as `80`, `80/tcp` or `80-90/udp` matches port `number`. The
+/// protocol is taken from `inner`.
 fn covers(wanted: &str, number: &str, inner: &str) -> bool {
     let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -286,7 +286,7 @@ fn ports(c: &Container) -> Vec<Value> {
     ports
 }
 
-/// `Up 5 minutes (healthy)`, `Exited (0) 2 seconds ago`.
+/// Formats the status, such as `Up 5 minutes (healthy)` or `Exited (0) 2 seconds ago`.
 fn status(c: &Container, now: WallTime) -> String {
     let state = &c.state;
     let since = |time: WallTime| time::human_duration(now.0.saturating_sub(time.0));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_ps() {
+    fn summary_has_the_fields_of_docker_ps() {
         let now = WallTime(1_700_000_301 * SECOND);
         let value = summary(&container(), "busybox", now);
         assert_eq!(value["Names"], json!(["/web"]));
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn status_in_dockers_words() {
+    fn status_text_matches_docker() {
         let now = WallTime(1_700_000_010 * SECOND);
         let mut c = container();
         c.state.health = Some(Health {

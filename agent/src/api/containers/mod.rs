@@ -1,4 +1,4 @@
-//! The `/containers` routes: life cycle here, the rest a file each.
+//! The `/containers` routes. Lifecycle handlers are here; the others are in submodules.
 
 mod archive;
 mod create;
@@ -36,7 +36,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/containers/{id}/update", update);
     // A link is named `CONTAINER/ALIAS`.
     router.delete("/containers/{id...}", remove);
-    // Of a task: wherever it runs.
+    // For a task's container, these are forwarded to the node that runs it.
     router.at(Place::Container, |router| {
         router.get("/containers/{id}/json", inspect::inspect);
         router.post("/containers/{id}/stop", stop);
@@ -152,7 +152,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-/// The head goes out at once: clients send `wait` before they start.
+/// Sends the response headers immediately, because clients call `wait` before `start`.
 async fn wait<B: Backend>(call: Call<B>) -> Result<Reply> {
     let until = match call.query.text("condition") {
         "" | "not-running" => WaitCondition::NotRunning,
@@ -194,14 +194,14 @@ async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
     ))
 }
 
-/// A service's task that is prepared, and waits for its moment: for what it
-/// depends on, for the one it replaces, or for its restart's delay.
+/// Returns true for a task's container that is created but still waits for a dependency, the task
+/// it replaces, or its restart delay.
 fn is_to_start(c: &Container) -> bool {
     let is_task = c.create.config.labels.contains_key(list::TASK_LABEL);
     is_task && c.state.status == ContainerStatus::Created
 }
 
-/// Removes what does not run, and says what that gave back.
+/// Removes stopped containers and reports the reclaimed space.
 async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["until", "label", "label!"])?;
     let until = match filters.values("until") {
@@ -230,7 +230,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
                 reclaimed += container.size.map_or(0, |size| size.writable);
                 removed.push(container.id);
             }
-            // Started or removed meanwhile: not ours to report.
+            // Skip a container that was started or removed concurrently.
             Err(error) if matches!(error.kind, Kind::NotFound | Kind::Conflict) => {}
             Err(error) => return Err(error),
         }
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_that_is_to_start_is_not_pruned() {
+    fn a_task_waiting_to_start_is_not_pruned() {
         let mut container = Container::default();
         container.state.status = ContainerStatus::Created;
         assert!(!is_to_start(&container), "somebody's own");

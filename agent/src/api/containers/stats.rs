@@ -1,4 +1,4 @@
-//! `GET /containers/{id}/stats`: a reading a second.
+//! `GET /containers/{id}/stats`: one sample per second.
 
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply};
@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use skep_control::model::WallTime;
 use std::time::Duration;
 
-/// Between two readings, as Docker has it.
+/// Interval between samples, as in Docker.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where a stream of readings stands.
+/// State of a stream of samples.
 struct Readings<B> {
     node: B,
     id: String,
@@ -32,7 +32,7 @@ pub(super) async fn stats<B: Backend>(call: Call<B>) -> Result<Reply> {
             if readings.previous.is_some() {
                 smol::Timer::after(INTERVAL).await;
             }
-            // No such container any more: that is the end.
+            // End the stream when the container is gone.
             let value = readings.next().await.ok()?;
             Some((Ok(value), readings))
         });
@@ -51,7 +51,7 @@ impl<B: Backend> Readings<B> {
     async fn next(&mut self) -> Result<Value> {
         let stats = match self.node.container_stats(&self.id).await {
             Ok(stats) => stats,
-            // Nothing runs: all is zero, and the client shows dashes.
+            // The container is not running. Report zeros, which the client shows as dashes.
             Err(error) if error.kind == Kind::Conflict => Stats::default(),
             Err(error) => return Err(error),
         };
@@ -169,7 +169,7 @@ mod tests {
     use crate::backend::InterfaceStats;
 
     #[test]
-    fn a_reading_carries_the_one_before() {
+    fn a_sample_includes_the_previous_sample() {
         let mut before = Stats {
             read: WallTime(1),
             ..Stats::default()
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_run_is_all_zero() {
+    fn a_stopped_container_has_empty_stats() {
         let value = stats_json("id", "/name", &Stats::default(), &Stats::default());
         assert_eq!(value["memory_stats"], json!({}));
         assert_eq!(value["pids_stats"], json!({}));

@@ -1,4 +1,4 @@
-//! What a container reads and writes: attach, logs, resize.
+//! Container I/O routes: attach, logs and resize.
 
 use crate::api::call::Call;
 use crate::api::hijack::{Session, hijack, parse_detach_keys};
@@ -54,12 +54,12 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (replay, stream) = (query.flag("logs"), query.flag("stream"));
     let node = call.node.clone();
     let id = container.id.clone();
-    // Registered before the answer: what is started next is not missed.
+    // Attach before responding, so that no output of a following start is missed.
     let live = match stream {
         true => node.attach(id.as_str(), options).await?,
         false => Attached::nothing(),
     };
-    // What is written from now on comes live, and only so.
+    // Replay ends here, so that later output is delivered only by the live stream.
     let until = stream.then(time::now);
     Ok(hijack(call, session, move || async move {
         if !replay {
@@ -71,8 +71,8 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
             until,
             ..LogQuery::default()
         };
-        // docker-py reads the headers through a buffer, then the connection
-        // itself: what comes together with them is lost to it.
+        // docker-py reads the headers through a buffer and then reads the raw socket, so it loses
+        // data that arrives together with the headers.
         smol::Timer::after(HEADERS_ARE_READ).await;
         let past = node.logs(id.as_str(), query).await?;
         let past = past.map(|line| {
@@ -88,7 +88,7 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-/// How long after the answer's headers the first old output follows.
+/// Delay between the response headers and the first replayed output.
 const HEADERS_ARE_READ: Duration = Duration::from_millis(10);
 
 async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -107,7 +107,7 @@ async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(log_reply(lines, style, call.version))
 }
 
-/// The parameters that all logs have.
+/// Parses the query parameters common to all log routes.
 pub(in crate::api) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
     let (stdout, stderr) = (query.flag("stdout"), query.flag("stderr"));
     if !stdout && !stderr {
@@ -117,7 +117,7 @@ pub(in crate::api) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
     }
     let tail = match query.text("tail") {
         "" | "all" => None,
-        // What is no number is everything, as Docker has it.
+        // A non-numeric value means all lines, as in Docker.
         text => text.parse().ok(),
     };
     let log = LogQuery {
