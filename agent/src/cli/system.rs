@@ -1,5 +1,5 @@
-//! The node: `version`, `info`, `doctor`, `events`, disk use, cleaning up, and
-//! the proxy that `ssh://` hosts run.
+//! Node-level commands: `version`, `info`, `doctor`, `events`, `system df`, `system prune`, and
+//! `system dial-stdio`, the proxy that runs on `ssh://` hosts.
 
 mod df;
 mod doctor;
@@ -90,17 +90,17 @@ f force bool Do not ask
     inspect::COMMAND,
 ];
 
-/// `skep --version`.
+/// Prints the output of `skep --version`.
 pub(super) fn short_version(program: &str) -> Outcome {
     let version = crate::VERSION;
     exit::print_line(&match program {
-        // Scripts read this line.
+        // Scripts parse this line.
         "docker" => format!("Docker version {version}, build skep"),
         _ => format!("{program} version {version}"),
     })
 }
 
-/// Go's name of the processor this client was built for.
+/// Go's name (`GOARCH`) for the architecture that this client was built for.
 const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
     b"x86_64" => "amd64",
     b"aarch64" => "arm64",
@@ -108,7 +108,7 @@ const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
     _ => std::env::consts::ARCH,
 };
 
-/// What `version` prints without a format; the engine's part first.
+/// The default template of `version`: the client section, then the server's components.
 const VERSION: &str = "\
 Client:
  Version:\t{{.Client.Version}}
@@ -184,8 +184,8 @@ fn version(inv: &Invocation) -> Outcome {
     failed.map_or(Ok(()), |fault| Err(fault.into()))
 }
 
-/// The server's answer with what the text shows of the engine, whatever the
-/// server left out.
+/// Adds the `Engine` component and the other fields that the default template needs to the server's
+/// response, if they are missing.
 fn with_engine(mut server: Value) -> Value {
     let mut components: Vec<Value> = server.list("Components").to_vec();
     if !components.iter().any(|c| c.text("Name") == "Engine") {
@@ -220,7 +220,7 @@ fn with_engine(mut server: Value) -> Value {
     server
 }
 
-/// An event line longer than this is none.
+/// Maximum length of one event line, in bytes.
 const EVENT_BYTES_MAX: u64 = 1024 * 1024;
 
 fn events(inv: &Invocation) -> Outcome {
@@ -261,8 +261,8 @@ fn events(inv: &Invocation) -> Outcome {
     }
 }
 
-/// A format, tried on an event of nothing: what it gets wrong is told before
-/// anything happens.
+/// Parses `format` and runs it on an empty event, so that errors are reported before the first
+/// event arrives.
 fn event_template(format: &str) -> Outcome<Template> {
     let wrong = |e: String| Exit::with_code(64, format!("Error parsing format: {e}"));
     let source = match format {
@@ -373,8 +373,8 @@ fn prune_warning(all: bool, volumes: bool, filters: &Filters) -> String {
     text + "\nAre you sure you want to continue?"
 }
 
-/// Copies both ways until the node closes; the end of standard input is
-/// passed on, so that half-closed requests still get their answer.
+/// Proxies stdin and stdout to the API until the server closes the connection. EOF on stdin
+/// half-closes the connection, so pending requests still get their response.
 fn dial_stdio(inv: &Invocation) -> Outcome {
     let unreachable =
         |e: io::Error| Exit::failure(format!("failed to open the raw stream connection: {e}"));

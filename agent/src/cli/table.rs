@@ -1,8 +1,8 @@
-//! Columns of text: cells end at tabs, every run of lines that has a column
-//! gives it one width. Go's tabwriter, as far as Docker uses it.
+//! Aligns tab-separated text in columns. Consecutive lines that have a column share its width. This
+//! is the subset of Go's tabwriter that Docker uses.
 
-/// Lays `text` out; a cell is at least `width_min` wide and followed by
-/// `padding` blanks. What follows a line's last tab is not padded.
+/// Aligns `text`. Each column is as wide as its longest cell plus `padding` spaces, and at least
+/// `width_min`. Text after a line's last tab is not padded.
 pub(super) fn align(text: &str, width_min: usize, padding: usize) -> String {
     let body = text.strip_suffix('\n').unwrap_or(text);
     let lines: Vec<Vec<&str>> = body
@@ -28,7 +28,7 @@ struct Layout<'t> {
     lines: Vec<Vec<&'t str>>,
     width_min: usize,
     padding: usize,
-    /// Widths of the columns that enclose the block at hand.
+    /// Widths of the columns to the left of the current block.
     widths: Vec<usize>,
     out: String,
 }

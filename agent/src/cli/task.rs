@@ -1,4 +1,4 @@
-//! Tasks as `service ps` and `node ps` list them.
+//! The task listing of `service ps` and `node ps`.
 
 use std::collections::BTreeMap;
 
@@ -34,10 +34,10 @@ const LISTING: Listing = Listing {
     ],
 };
 
-/// Longest error in the table, characters.
+/// Maximum width of the error column, in characters.
 const ERROR_WIDTH: usize = 30;
 
-/// Names of services and nodes, asked for once each.
+/// Resolves service and node IDs to names, with at most one request per ID.
 pub(super) struct Names<'i> {
     inv: &'i Invocation,
     resolve: bool,
@@ -53,7 +53,7 @@ impl<'i> Names<'i> {
         }
     }
 
-    /// A node's name, or its id when it has none or is gone.
+    /// Returns a node's name, or its ID if it has no name or no longer exists.
     pub(super) fn node(&mut self, id: &str) -> String {
         self.look_up("nodes", id, |node| match node.text("Spec.Name") {
             "" => node.text("Description.Hostname").to_owned(),
@@ -88,7 +88,7 @@ impl<'i> Names<'i> {
     }
 }
 
-/// Upper case the first letter and no other, as states are shown.
+/// Converts the first letter to upper case and the rest to lower case, for displaying states.
 pub(super) fn capitalised(text: &str) -> String {
     let lower = text.to_lowercase();
     let mut chars = lower.chars();
@@ -98,7 +98,7 @@ pub(super) fn capitalised(text: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Prints tasks by name and age, older ones of a slot set back.
+/// Prints tasks sorted by name, newest first. In a table, a slot's older tasks are indented.
 pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
     let flags = &inv.flags;
     let mut names = Names::new(inv, !flags.bool("no-resolve"));
@@ -125,7 +125,7 @@ pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
     } else {
         ""
     };
-    // Ids for another command are whole.
+    // `--quiet` prints full IDs, because they are input for other commands.
     let truncate = !flags.bool("no-trunc") && !flags.bool("quiet");
     let mut previous = String::new();
     let mut rows = Vec::new();
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_as_it_is_shown() {
+    fn task_row_is_truncated_and_formatted() {
         let task = Value::parse(br#"{"ID":"abcdefghijklmnop","Spec":{"ContainerSpec":{"Image":"i:1@sha256:0"}},"DesiredState":"running","Status":{"State":"failed","Err":"task: non-zero exit (137): and more","PortStatus":{"Ports":[{"PublishedPort":1,"TargetPort":2,"Protocol":"tcp"}]}}}"#).unwrap();
         let row = row(&task, "s.1".into(), "n".into(), true);
         assert_eq!(row.text("ID"), "abcdefghijkl");

@@ -1,13 +1,11 @@
-//! The user's terminal: raw mode that is always undone, its size, and the
-//! keys that detach.
+//! Terminal handling: raw mode (always restored), window size and detach keys.
 
 use std::io::{self, Read};
 use std::sync::Mutex;
 
 use rustix::termios::{self, OptionalActions, Termios};
 
-/// How the terminal was before it was made raw; what a panic or a signal
-/// puts back.
+/// The terminal settings from before raw mode, so that a panic or signal can restore them.
 static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);
 
 pub(super) fn stdin_is_terminal() -> bool {
@@ -18,17 +16,17 @@ pub(super) fn stdout_is_terminal() -> bool {
     termios::isatty(io::stdout())
 }
 
-/// Rows and columns, when standard output is a terminal.
+/// Returns the rows and columns of the terminal on standard output, if there is one.
 pub(super) fn size() -> Option<(u16, u16)> {
     let size = termios::tcgetwinsize(io::stdout()).ok()?;
     (size.ws_row > 0 || size.ws_col > 0).then_some((size.ws_row, size.ws_col))
 }
 
-/// Raw mode, until dropped.
+/// A guard that keeps the terminal in raw mode until it is dropped.
 pub(super) struct Raw(());
 
 impl Raw {
-    /// Makes the terminal on standard input raw; nothing when it is none.
+    /// Puts standard input into raw mode. Returns `None` if it is not a terminal.
     pub(super) fn enter() -> io::Result<Option<Self>> {
         if !stdin_is_terminal() {
             return Ok(None);
@@ -55,7 +53,7 @@ impl Drop for Raw {
     }
 }
 
-/// Puts the terminal back as it was, if it was changed.
+/// Restores the terminal settings, if they were changed.
 pub(super) fn restore() {
     if let Ok(mut saved) = BEFORE.try_lock()
         && let Some(before) = saved.take()
@@ -64,10 +62,11 @@ pub(super) fn restore() {
     }
 }
 
-/// The keys that detach when no others are named: ctrl-p, ctrl-q.
+/// The default detach sequence: ctrl-p, ctrl-q.
 const DETACH: &[u8] = &[16, 17];
 
-/// Reads `ctrl-p,ctrl-q` or `ctrl-a,x`; nothing named means the default.
+/// Parses a detach sequence such as `ctrl-p,ctrl-q` or `ctrl-a,x`. An empty string selects the
+/// default.
 pub(super) fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
     if text.is_empty() {
         return Ok(DETACH.to_vec());
@@ -100,14 +99,14 @@ pub(super) fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
     text.split(',').map(key).collect()
 }
 
-/// Input that ends when the detach keys are typed. Keys that may begin the
-/// sequence are held back until it is clear whether they do.
+/// A reader that returns EOF when the detach sequence is typed. A partial match is held back until
+/// the sequence either completes or fails.
 pub(super) struct Escapable<R> {
     from: R,
     keys: Vec<u8>,
-    /// Keys of the sequence seen so far.
+    /// Number of keys of the sequence matched so far.
     seen: usize,
-    /// Bytes to give out before reading on.
+    /// Bytes to return before reading more input.
     ready: Vec<u8>,
     pub(super) escaped: bool,
 }
@@ -176,14 +175,14 @@ mod tests {
     }
 
     #[test]
-    fn the_sequence_detaches_and_its_parts_pass() {
+    fn full_sequence_detaches_and_partial_matches_pass_through() {
         assert_eq!(pass(b"ab\x10\x11cd"), (b"ab".to_vec(), true));
         assert_eq!(pass(b"a\x10b"), (b"a\x10b".to_vec(), false));
         assert_eq!(pass(b"\x10\x10\x11"), (b"\x10".to_vec(), true));
     }
 
     #[test]
-    fn keys_are_named() {
+    fn parses_detach_key_names() {
         assert_eq!(detach_keys("ctrl-a,x"), Ok(vec![1, b'x']));
         assert_eq!(
             detach_keys("foo").unwrap_err(),

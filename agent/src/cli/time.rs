@@ -1,18 +1,17 @@
-//! Moments: RFC 3339 in and out, Docker's `--since` forms, local time.
+//! Timestamps: RFC 3339 parsing and formatting, Docker's `--since` syntax, and local time.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::units;
 
-/// A moment: seconds and nanoseconds since 1970.
+/// A timestamp, in seconds and nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Moment {
     pub(super) seconds: i64,
     pub(super) nanoseconds: u32,
 }
 
-/// A day and a time of it, with the offset from UTC in seconds and the zone's
-/// name.
+/// A calendar date and time of day, with the UTC offset in seconds and the zone name.
 struct Civil {
     year: i64,
     month: u32,
@@ -34,7 +33,7 @@ pub(super) fn now() -> Moment {
     }
 }
 
-/// Days from 1970-01-01 to a day of the Gregorian calendar.
+/// Returns the number of days from 1970-01-01 to a Gregorian date.
 fn days_from_civil(year: i64, month: u32, day: u32) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
@@ -63,7 +62,8 @@ fn civil_from_days(days: i64) -> (i64, u32, u32) {
 }
 
 impl Moment {
-    /// Reads RFC 3339, also without a zone (then local), time or seconds.
+    /// Parses RFC 3339. The zone, the time of day and the seconds are optional. Without a zone, the
+    /// time is local.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (date, rest) = match text.split_once(['T', ' ']) {
             Some((date, rest)) => (date, rest),
@@ -119,11 +119,11 @@ impl Moment {
         })
     }
 
-    /// What `--since` and `--until` mean: a moment, a count of seconds since
-    /// 1970, or a duration back from now; as the API takes it.
+    /// Converts a `--since` or `--until` value to the API's format. The value is a timestamp,
+    /// seconds since 1970, or a duration before now.
     ///
     /// # Errors
-    /// It is none of these, in Docker's words.
+    /// Returns Docker's error message if the value is none of these.
     pub(super) fn api_parameter(text: &str) -> Result<String, String> {
         if let Ok(back) = units::parse_duration(text) {
             let now = now();
@@ -146,7 +146,7 @@ impl Moment {
         }
     }
 
-    /// Whole seconds from this moment until now.
+    /// Returns the whole seconds elapsed since this timestamp.
     pub(super) fn age_seconds(self) -> i64 {
         let now = now();
         now.seconds - self.seconds - i64::from(now.nanoseconds < self.nanoseconds)
@@ -173,7 +173,7 @@ impl Moment {
     }
 
     fn local(self) -> Civil {
-        // The type is one that musl is about to change: left to be inferred.
+        // The type is inferred because `time_t` is about to change for musl.
         let seconds = self.seconds as _;
         // SAFETY: all-zero is a valid `tm`: integers and a null name.
         let mut tm: libc::tm = unsafe { std::mem::zeroed() };
@@ -185,8 +185,8 @@ impl Moment {
         let zone = if tm.tm_zone.is_null() {
             "UTC".to_owned()
         } else {
-            // SAFETY: not null, so it names a zone, in storage of the C library
-            // that lives as long as the process.
+            // SAFETY: the pointer is not null, so it points to a zone name that the C library keeps
+            // for the lifetime of the process.
             unsafe { std::ffi::CStr::from_ptr(tm.tm_zone) }
                 .to_string_lossy()
                 .into_owned()
@@ -194,13 +194,13 @@ impl Moment {
         self.civil(tm.tm_gmtoff as i32, &zone)
     }
 
-    /// `2024-05-01 10:00:00 +0000 UTC`, in local time.
+    /// Formats in local time as Go does: `2024-05-01 10:00:00 +0000 UTC`.
     pub(super) fn local_go_text(self) -> String {
         let c = self.local();
         format!("{} {} {}", c.date_and_clock(' '), c.offset_text(""), c.zone)
     }
 
-    /// As Go prints a time in UTC: `2024-05-01 10:00:00.5 +0000 UTC`.
+    /// Formats in UTC as Go does: `2024-05-01 10:00:00.5 +0000 UTC`.
     pub(super) fn utc_go_text(self) -> String {
         let fraction = format!("{:09}", self.nanoseconds);
         let fraction = fraction.trim_end_matches('0');
@@ -211,7 +211,7 @@ impl Moment {
         )
     }
 
-    /// RFC 3339 in local time, nine fractional digits.
+    /// Formats as RFC 3339 in local time, with nine fractional digits.
     pub(super) fn local_rfc3339_nanos(self) -> String {
         let c = self.local();
         format!(
@@ -222,13 +222,13 @@ impl Moment {
         )
     }
 
-    /// RFC 3339 in local time, whole seconds.
+    /// Formats as RFC 3339 in local time, in whole seconds.
     pub(super) fn local_rfc3339(self) -> String {
         let c = self.local();
         format!("{}{}", c.date_and_clock('T'), c.offset_or_z())
     }
 
-    /// `Fri May 30 12:07:14 2025`.
+    /// Formats in UTC in ANSI C style: `Fri May 30 12:07:14 2025`.
     pub(super) fn ansi_c(self) -> String {
         const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
         const MONTHS: [&str; 12] = [
@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_with_zones_and_fractions() {
+    fn parses_timestamps_with_zones_and_fractions() {
         let at = |text| Moment::parse(text).map(|m| (m.seconds, m.nanoseconds));
         assert_eq!(at("1970-01-01T00:00:01.5Z"), Some((1, 500_000_000)));
         assert_eq!(at("2024-02-29T12:00:00+02:00"), Some((1_709_200_800, 0)));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_written() {
+    fn formats_timestamps() {
         let m = Moment {
             seconds: 1_748_606_834,
             nanoseconds: 120_000_000,

@@ -1,4 +1,4 @@
-//! Sizes, durations and shares of a CPU, read and written in Docker's units.
+//! Parses and formats sizes, durations and CPU amounts in Docker's units.
 
 pub(super) use skep_control::units::{
     duration, nano_cpus, natural_key, parse_duration, ram_in_bytes, significant,
@@ -7,7 +7,7 @@ pub(super) use skep_control::units::{
 /// Nanoseconds in a second.
 pub(super) const SECOND: i64 = 1_000_000_000;
 
-/// How long ago, roughly: `2 minutes`, `About an hour`.
+/// Formats an approximate duration: `2 minutes`, `About an hour`.
 pub(super) fn human_duration(seconds: i64) -> String {
     let hours = (seconds as f64 / 3600.0).round() as i64;
     let minutes = seconds / 60;
@@ -26,7 +26,7 @@ pub(super) fn human_duration(seconds: i64) -> String {
     }
 }
 
-/// A size in powers of 1000: `1.24MB`.
+/// Formats a size in powers of 1000: `1.24MB`.
 pub(super) fn human_size(bytes: f64) -> String {
     scaled(
         bytes,
@@ -36,7 +36,7 @@ pub(super) fn human_size(bytes: f64) -> String {
     )
 }
 
-/// [`human_size`] with three digits, as in tables.
+/// Like [`human_size`], with three significant digits. Used in tables.
 pub(super) fn short_size(bytes: f64) -> String {
     scaled(
         bytes,
@@ -46,7 +46,7 @@ pub(super) fn short_size(bytes: f64) -> String {
     )
 }
 
-/// A size in powers of 1024: `15.5GiB`.
+/// Formats a size in powers of 1024: `15.5GiB`.
 pub(super) fn binary_size(bytes: f64) -> String {
     scaled(
         bytes,
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_written() {
+    fn formats_sizes() {
         assert_eq!(human_size(1_240_000.0), "1.24MB");
         assert_eq!(human_size(0.0), "0B");
         assert_eq!(human_size(999.0), "999B");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_rough() {
+    fn formats_approximate_durations() {
         assert_eq!(human_duration(0), "Less than a second");
         assert_eq!(human_duration(59), "59 seconds");
         assert_eq!(human_duration(60), "About a minute");

@@ -1,15 +1,15 @@
-//! The vocabulary: every command there is, and the groups that gather them.
+//! The list of all CLI commands and command groups.
 
 use super::command::Command;
 use super::{
     bundle, container, image, login, network, node, secret, service, stack, swarm, system, volume,
 };
 
-/// A first word that gathers commands under it.
+/// A command group, such as `service` in `service ls`.
 pub(super) struct Group {
     pub(super) name: &'static str,
     pub(super) about: &'static str,
-    /// Its commands make sense only with a swarm.
+    /// Whether the group's commands need a swarm.
     pub(super) swarm: bool,
 }
 
@@ -76,7 +76,7 @@ pub(super) const GROUPS: &[Group] = &[
     },
 ];
 
-/// Every noun's commands.
+/// The command tables of all modules.
 const TABLES: &[&[Command]] = &[
     container::COMMANDS,
     image::COMMANDS,
@@ -94,7 +94,7 @@ const TABLES: &[&[Command]] = &[
     &[super::completion::COMMAND, super::man::COMMAND],
 ];
 
-/// Every command there is.
+/// Returns all commands.
 pub(super) fn all() -> impl Iterator<Item = &'static Command> {
     TABLES.iter().flat_map(|table| table.iter())
 }
@@ -102,8 +102,8 @@ pub(super) fn all() -> impl Iterator<Item = &'static Command> {
 /// Describes the flags of `skep agent`, which the client does not parse itself.
 pub(super) static AGENT: std::sync::OnceLock<fn() -> clap::Command> = std::sync::OnceLock::new();
 
-/// Lists the words that may follow a group's name, with their descriptions. An empty
-/// name stands for the program's.
+/// Lists the subcommands of `group` with their descriptions. An empty name lists the top-level
+/// commands and groups.
 pub(super) fn after(group: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
     let names = all().flat_map(|command| command.names.iter().map(|name| (*name, command.about)));
     let groups = GROUPS.iter().map(|group| (group.name, group.about));
@@ -117,7 +117,7 @@ pub(super) fn after(group: &str) -> impl Iterator<Item = (&'static str, &'static
         })
 }
 
-/// The command the words name, and how many of them name it.
+/// Finds the command that `words` starts with. Also returns the length of its name, in words.
 pub(super) fn find(words: &[String]) -> Option<(&'static Command, usize)> {
     let two = words.get(1).map(|second| format!("{} {second}", words[0]));
     let named = |name: &str| all().find(|c| c.names.contains(&name));
@@ -137,7 +137,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_command_has_one_name_one_group_and_a_sound_flag_table() {
+    fn commands_have_unique_names_known_groups_and_valid_flag_tables() {
         let mut names = std::collections::BTreeSet::new();
         for command in all() {
             for name in command.names {

@@ -1,4 +1,4 @@
-//! `system df`.
+//! The `system df` command.
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{self, Outcome};
@@ -49,10 +49,10 @@ fn summary(kind: &str, total: usize, active: usize, size: f64, reclaimable: Stri
         .done()
 }
 
-/// A share of a size, when there is any size.
+/// Formats the size `part`, followed by its percentage of `whole` unless `whole` is zero.
 fn share(part: f64, whole: f64) -> String {
     let text = units::human_size(part);
-    // Whole per cent, cut off.
+    // The percentage is truncated to an integer.
     if whole > 0.0 {
         format!("{text} ({}%)", (part * 100.0 / whole) as i64)
     } else {
@@ -146,7 +146,7 @@ const CONTAINERS: &str = "table {{.ID}}\\t{{.Image}}\\t{{.Command}}\\t{{.LocalVo
 const VOLUMES: &str = "table {{.Name}}\\t{{.Links}}\\t{{.Size}}";
 
 fn verbose(usage: &Value) -> Outcome {
-    // One row an image here, under its first name.
+    // One row per image, under its first name.
     let rows: Vec<Value> = usage
         .list("Images")
         .iter()

@@ -1,4 +1,4 @@
-//! `info`.
+//! The `info` command.
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{self, Exit, Outcome};
@@ -43,7 +43,7 @@ fn client_info() -> Value {
     client
 }
 
-/// Lines of ` label: value`.
+/// Builds the output as ` label: value` lines.
 struct Lines<'i> {
     info: &'i Value,
     text: String,
@@ -54,7 +54,7 @@ impl Lines<'_> {
         self.text += &format!("{label} {value}\n");
     }
 
-    /// Left out when the daemon says nothing.
+    /// Adds a line unless the value at `path` is empty or missing.
     fn some(&mut self, label: &str, path: &str) {
         let value = self.info.text(path);
         if !value.is_empty() {

@@ -1,9 +1,9 @@
-//! What the functions that Docker adds to Go's make of a table's rows.
+//! Adapts Docker's template functions to table rows and headers.
 
 use super::super::json::Value;
 use skep_control::golang::{Context, Docker};
 
-/// Functions that give a table's header back unchanged.
+/// Returns whether the function `name` leaves a table header unchanged.
 pub(super) fn leaves_headers(name: &str) -> bool {
     matches!(
         name,
@@ -11,7 +11,7 @@ pub(super) fn leaves_headers(name: &str) -> bool {
     )
 }
 
-/// `None`: the function is Go's own.
+/// Calls one of Docker's template functions. Returns `None` for Go's built-in functions.
 pub(super) fn call(name: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
     match (name, arguments) {
         ("json", [value]) => Some(Ok(visible(value).to_json().into())),
@@ -19,7 +19,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> Option<Result<Value, Stri
     }
 }
 
-/// A whole row as JSON: Go escapes what HTML would read there.
+/// Serializes a row as JSON, escaping `<`, `>` and `&` as Go does.
 pub(super) fn row_json(row: &Value) -> String {
     let json = visible(row).to_json();
     json.replace('<', "\\u003c")
@@ -27,7 +27,7 @@ pub(super) fn row_json(row: &Value) -> String {
         .replace('&', "\\u0026")
 }
 
-/// A row without what it carries for lookups only.
+/// Returns a row without its internal lookup fields, whose keys start with NUL.
 fn visible(value: &Value) -> Value {
     match value {
         Value::Map(entries) => Value::Map(

@@ -1,5 +1,5 @@
-//! Templates of `--format`: Go's, with the functions that Docker adds. Errors
-//! carry Go's wording.
+//! `--format` templates: Go templates with the functions that Docker adds. Error messages match
+//! Go's.
 
 mod functions;
 mod scope;
@@ -9,17 +9,17 @@ use skep_control::golang;
 
 pub(super) use scope::Scope;
 
-/// A template that was understood.
+/// A parsed template.
 #[derive(Debug)]
 pub(super) struct Template(golang::Template);
 
 impl Template {
-    /// Reads a template; the error is what Go's parser would say.
+    /// Parses a template. Error messages match those of Go's parser.
     pub(super) fn parse(source: &str) -> Result<Self, String> {
         golang::Template::parse(source, golang::Docker::FUNCTIONS).map(Self)
     }
 
-    /// Fills the template in for one value.
+    /// Renders the template for `data`.
     pub(super) fn execute(&self, data: &Value, scope: Scope) -> Result<String, String> {
         let filled = self.0.execute(data, &scope);
         filled.map_err(|fault| fault.to_string())
@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_and_text() {
+    fn renders_fields_and_text() {
         assert_eq!(fill("a {{.A.B}} b", r#"{"A":{"B":1}}"#).unwrap(), "a 1 b");
         assert_eq!(
             fill("{{.}}", r#"{"b":[1,"x"],"a":true}"#).unwrap(),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_api_leaves_out_is_what_its_type_begins_with() {
+    fn omitted_fields_render_as_their_zero_value() {
         let json = r#"{"Config":{"Image":"x"}}"#;
         let t = |template| fill(template, json).unwrap();
         assert_eq!(
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_gos_wording() {
+    fn error_messages_match_go() {
         let wrong = |template| fill(template, r#"{"A":{"B":1}}"#).unwrap_err();
         assert_eq!(
             wrong("{{.Foo}}"),

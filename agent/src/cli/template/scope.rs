@@ -1,29 +1,28 @@
-//! What Docker's client knows of the data that it fills templates in with.
+//! Emulates the Go types that Docker's client passes to templates.
 
 use super::super::json::Value;
 use super::super::time::Moment;
 use super::functions;
 use skep_control::golang::{Context, Missing, go_text, kind};
 
-/// What the data is, which decides how absent and typed fields behave.
+/// The kind of data given to a template. It determines how missing and typed fields behave.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct Scope {
-    /// The Go type named when a row has no such field; none for documents.
+    /// The Go type to name in the error for an unknown row field. `None` for documents.
     pub(in crate::cli) row_type: Option<&'static str>,
-    /// The data are a table's headers: functions leave them as they are.
+    /// The data is a table's header row, which most functions leave unchanged.
     pub(in crate::cli) headers: bool,
-    /// Times are Go times, as in swarm objects, not strings.
+    /// Timestamps print as Go time values, as in swarm objects, instead of as strings.
     pub(in crate::cli) typed_times: bool,
-    /// The data are an event: its attributes are anybody's, and a missing one
-    /// is no mistake.
+    /// The data is an event. Its attributes are free-form, so a missing one is not an error.
     pub(in crate::cli) message: bool,
 }
 
-/// The key under which a row keeps what `.Label "x"` looks up.
+/// The key under which a row stores the labels for `.Label "x"`.
 const LABELS: &str = "\0labels";
 
-/// Fields that the API leaves out when they are empty and Docker's own types
-/// still have: reading them is no mistake.
+/// Fields that the API omits when empty but that exist in Docker's Go types. Reading one is not an
+/// error.
 const OPTIONAL: &[&str] = &[
     "Health",
     "Healthcheck",
@@ -89,7 +88,7 @@ const OPTIONAL: &[&str] = &[
     "ClusterVolume",
 ];
 
-/// The same for fields that are texts, numbers and flags in Docker's types.
+/// Like `OPTIONAL`, for fields that are strings, numbers and booleans in Docker's types.
 const TEXTS: &[&str] = &[
     "StopSignal",
     "MacAddress",
@@ -185,7 +184,7 @@ const NULL_MAPS: &[&str] = &[
     "Status",
 ];
 
-/// Fields of an event, which the API leaves out when they are empty.
+/// Fields of an event. The API omits them when they are empty.
 const MESSAGE: &[&str] = &[
     "Status", "ID", "From", "Type", "Action", "Actor", "Scope", "Time", "TimeNano",
 ];
@@ -200,7 +199,7 @@ const TIMES: &[&str] = &[
 ];
 
 impl Scope {
-    /// JSON that the daemon sent.
+    /// Returns the scope for a JSON response from the daemon.
     pub(in crate::cli) fn document() -> Self {
         Self {
             row_type: None,
@@ -210,7 +209,7 @@ impl Scope {
         }
     }
 
-    /// JSON of swarm objects and networks, whose times are not strings.
+    /// Returns the scope for swarm objects and networks, whose timestamps are Go time values.
     pub(in crate::cli) fn typed_document() -> Self {
         Self {
             typed_times: true,
@@ -218,7 +217,7 @@ impl Scope {
         }
     }
 
-    /// One row of a listing.
+    /// Returns the scope for one row of a listing.
     pub(in crate::cli) fn row(row_type: &'static str) -> Self {
         Self {
             row_type: Some(row_type),
@@ -226,7 +225,7 @@ impl Scope {
         }
     }
 
-    /// An event.
+    /// Returns the scope for an event.
     pub(in crate::cli) fn message() -> Self {
         Self {
             message: true,
@@ -242,8 +241,7 @@ impl Scope {
     }
 }
 
-/// What Docker's types have where the API leaves out a field; `None`: there is
-/// no such field.
+/// Returns the Go zero value of a field that the API omitted, or `None` for an unknown field.
 fn left_out(name: &str) -> Option<Value> {
     if TEXTS.contains(&name) {
         Some("".into())
@@ -315,7 +313,7 @@ impl Context for Scope {
         Some(label.unwrap_or_else(|| "".into()))
     }
 
-    /// A null field's type is known by name.
+    /// Formats a field's value. The Go type of a null value is inferred from the field's name.
     fn shown(&self, field: &str, value: &Value) -> String {
         match value {
             Value::Null if self.headers || self.message => "<no value>".to_owned(),

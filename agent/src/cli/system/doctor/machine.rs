@@ -1,4 +1,4 @@
-//! The checks that look at this machine itself: kernel, disk, power supply and Wi-Fi.
+//! `doctor` checks of the local host: kernel, disk, power supply and Wi-Fi.
 
 use std::fs;
 use std::path::Path;
@@ -9,9 +9,9 @@ use super::{Findings, State};
 use crate::cli::units;
 use crate::{disk, kernel, wifi};
 
-/// With less, an image hardly fits. Bytes.
+/// Free space, in bytes, below which `doctor` warns: an image would barely fit.
 const FREE_MIN: u64 = 500_000_000;
-/// Parts of the kernel that may be missing, and what is missing then.
+/// Kernel modules to check for, with the severity and the consequence of each one's absence.
 const PARTS: [(&str, State, &str); 5] = [
     ("overlay", State::Problem, "no container can start"),
     ("veth", State::Problem, "containers have no network"),
@@ -28,7 +28,7 @@ const PARTS: [(&str, State, &str); 5] = [
     ),
 ];
 
-/// `data_dir` is left out when the agent has reported on its disk.
+/// Runs all host checks. `data_dir` is `None` if the agent has already reported a disk problem.
 pub(super) fn check(found: &mut Findings, data_dir: Option<&str>) {
     look_at_kernel(found);
     if !kernel::is_at_least(5, 12) {
@@ -73,7 +73,7 @@ fn look_at_kernel(found: &mut Findings) {
     let read = |name: &str| fs::read_to_string(all.join(&release).join(name)).unwrap_or_default();
     let modules = read("modules.dep") + &read("modules.builtin");
     if modules.is_empty() {
-        // Without any modules everything may be built in.
+        // If no kernel has modules installed, everything may be built in.
         if fs::read_dir(all).is_ok_and(|mut others| others.next().is_some()) {
             let text = format!(
                 "the modules of {release}, which runs, are gone: after an upgrade of the kernel, restart the machine"
@@ -94,7 +94,8 @@ fn look_at_kernel(found: &mut Findings) {
     }
 }
 
-/// `kernel/fs/overlayfs/overlay.ko.xz: kernel/…` is a line of `overlay`.
+/// Returns whether `modules` has an entry for `name`. For example, the line
+/// `kernel/fs/overlayfs/overlay.ko.xz: kernel/…` is the entry for `overlay`.
 fn has_module(modules: &str, name: &str) -> bool {
     let file = format!("/{name}.ko");
     modules.lines().any(|line| {
@@ -103,7 +104,7 @@ fn has_module(modules: &str, name: &str) -> bool {
     })
 }
 
-/// The card under the agent's data.
+/// Checks that the file system of the data directory is writable and has free space.
 fn look_at_disk(found: &mut Findings, folder: &str) {
     let Ok(at) = rustix::fs::statvfs(folder) else {
         return;
@@ -123,7 +124,7 @@ fn look_at_disk(found: &mut Findings, folder: &str) {
     }
 }
 
-/// What a Raspberry Pi says of the last two seconds.
+/// Checks the Raspberry Pi's undervoltage alarm, which covers the last two seconds.
 fn look_at_power(found: &mut Findings, sensors: &Path) {
     for sensor in fs::read_dir(sensors).into_iter().flatten().flatten() {
         let read = |name: &str| fs::read_to_string(sensor.path().join(name)).unwrap_or_default();
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weak_supply_is_told() {
+    fn undervoltage_is_a_warning() {
         let sensors = std::env::temp_dir().join(format!("skep-power-{}", std::process::id()));
         let told = |alarm: &str| {
             let sensor = sensors.join("hwmon1");
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_are_found_whole() {
+    fn has_module_matches_only_the_full_name_and_ignores_dependencies() {
         let modules = "kernel/drivers/net/veth.ko.xz:\nkernel/net/bridge/br_netfilter.ko: kernel/net/bridge/bridge.ko\n";
         assert!(has_module(modules, "veth"));
         assert!(!has_module(modules, "bridge") && !has_module(modules, "eth"));

@@ -1,8 +1,8 @@
-//! `doctor`: what keeps a node from its work, and the way out of it.
+//! The `doctor` command: diagnoses problems with a node and suggests fixes.
 //!
-//! What the node knows its API tells. Where no agent answers, and for what an
-//! agent cannot know of itself, this machine's kernel is looked at: the one
-//! command that does, and only when the node is reached by its socket.
+//! Most checks use the node's API. The local host is also inspected directly, which works when the
+//! agent is down and covers what the agent cannot report. No other command does that, and `doctor`
+//! does it only when the client connects through a Unix socket.
 
 mod machine;
 
@@ -18,14 +18,14 @@ use crate::cli::table;
 use crate::cli::time::Moment;
 use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
 
-/// The port between nodes, unless an agent was told another.
+/// The default port for traffic between nodes.
 const PORT: u16 = 2377;
-/// Where an agent keeps its data, unless told otherwise.
+/// The agent's default data directory.
 const DATA: &str = "/var/lib/skep";
-/// Before 2025 there was no skep: a clock that says so was never set. Seconds
-/// since 1970.
+/// The start of 2025, in seconds since 1970. This predates skep, so a clock that shows an earlier
+/// time was never set.
 const CLOCK_SET_SINCE: i64 = 1_735_689_600;
-/// How something is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Fine,
@@ -33,7 +33,7 @@ enum State {
     Problem,
 }
 
-/// What was looked at, one line each.
+/// The results of the checks, one line each.
 #[derive(Default)]
 struct Findings {
     text: String,
@@ -47,7 +47,7 @@ impl Findings {
             State::Warning => "warning",
             State::Problem => "problem",
         };
-        // A tab or a new line would begin another cell or finding.
+        // A tab or newline would start another column or finding.
         let text = text.replace(['\n', '\t'], " ");
         self.text += &format!("{word}\t{about}\t{text}\n");
         self.has_problem |= state == State::Problem;
@@ -88,7 +88,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
                     }
                     Err(fault) => {
                         found.add(State::Problem, "swarm", &fault.to_string());
-                        // Answered without a leader, too.
+                        // This endpoint works without a leader.
                         if let Ok(heard) = inv.client.get("/skep/v1/nodes") {
                             let managers = info.list("Swarm.RemoteManagers");
                             look_for_managers(&mut found, managers, heard.elements());
@@ -112,7 +112,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     }
 }
 
-/// Why none may answer.
+/// Reports that the agent is unreachable, with the likely cause and fix.
 fn look_for_agent(found: &mut Findings, fault: &Fault, is_here: bool) {
     let way_out = match fault.message.starts_with("permission denied") {
         true => ": be root, or a member of the group docker",
@@ -147,7 +147,7 @@ fn look_at_clock(found: &mut Findings, time: &str) {
     }
 }
 
-/// The node's place in its swarm.
+/// Checks the node's swarm membership state.
 fn look_at_swarm(found: &mut Findings, info: &Value) {
     let error = info.text("Swarm.Error");
     match info.text("Swarm.LocalNodeState") {
@@ -178,7 +178,7 @@ fn look_at_swarm(found: &mut Findings, info: &Value) {
     }
 }
 
-/// The others, as this node sees them.
+/// Checks the state of each node, and warns about an even number of managers.
 fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
     let mut managers = 0;
     for node in nodes {
@@ -219,7 +219,7 @@ fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
     }
 }
 
-/// Names the nodes whose clocks were only restored from disk.
+/// Warns about nodes whose clocks were restored from disk but never set.
 fn look_at_clocks(found: &mut Findings, nodes: &[Value]) {
     for node in nodes {
         if label(node, "Description.Engine.Labels", CLOCK_LABEL) == CLOCK_UNSET {
@@ -232,7 +232,7 @@ fn look_at_clocks(found: &mut Findings, nodes: &[Value]) {
     }
 }
 
-/// Says what workers may do. Only managers know it.
+/// Reports the worker access level. Only managers know this setting.
 fn look_at_access(found: &mut Findings, info: &Value, nodes: &[Value]) {
     if !info.bool("Swarm.ControlAvailable") {
         return;
@@ -251,12 +251,13 @@ fn look_at_access(found: &mut Findings, info: &Value, nodes: &[Value]) {
     found.add(state, "access", text);
 }
 
-/// A label's key has dots, so it cannot be part of a path.
+/// Returns the label `key` from the map at `path`. Label keys contain dots, so they cannot be part
+/// of a path.
 fn label<'a>(object: &'a Value, path: &str, key: &str) -> &'a str {
     object.at(path).get(key).map_or("", Value::str)
 }
 
-/// Which managers a swarm without a leader lacks, and what to do without them.
+/// Reports the unreachable managers of a swarm without a leader, and how to recover.
 fn look_for_managers(found: &mut Findings, managers: &[Value], heard: &[Value]) {
     let mut lost = 0;
     for manager in managers {
@@ -273,12 +274,12 @@ fn look_for_managers(found: &mut Findings, managers: &[Value], heard: &[Value]) 
         found.add(State::Problem, "node", &text);
         lost += 1;
     }
-    // Whoever took that for the loss of all others would make a second swarm.
+    // If this node is only isolated, forcing a new cluster would create a second swarm.
     if lost > 0 && heard.iter().filter(|node| node.bool("Up")).count() <= 1 {
         let text = "no other node answers: look at this machine's own network first";
         found.add(State::Warning, "network", text);
     }
-    // More than half of them find a leader by themselves, and soon.
+    // A surviving majority soon elects a leader without help.
     if lost > 0 && lost * 2 >= managers.len() {
         let text =
             "if they never come back: `swarm init --force-new-cluster` on one manager that is left";
@@ -292,7 +293,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn nodes_that_are_away_are_problems() {
+    fn down_nodes_are_problems_and_unknown_nodes_are_warnings() {
         let node = |name: &str, role: &str, state: &str| {
             Value::from(json!({
                 "Description": {"Hostname": name},
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_that_a_leader_would_need_are_named() {
+    fn unreachable_managers_are_reported_with_recovery_advice() {
         let manager = |id: &str| Value::from(json!({"NodeID": id, "Addr": "10.0.0.1:2377"}));
         let heard = |id: &str, is_up: bool| {
             Value::from(json!({"ID": id, "Hostname": format!("pi-{id}"), "Up": is_up}))
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_restored_clock_is_named() {
+    fn a_node_with_a_restored_clock_is_reported() {
         let node = |name: &str, labels| {
             Value::from(json!({"Description": {"Hostname": name, "Engine": {"Labels": labels}}}))
         };
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_of_1970_is_no_clock() {
+    fn a_clock_in_1970_is_a_warning() {
         let mut found = Findings::default();
         look_at_clock(&mut found, "1970-01-01T00:02:11.5Z");
         look_at_clock(&mut found, "2026-03-01T10:00:00Z");
