@@ -1,5 +1,5 @@
-//! Whole files: what is refused, and in which words; what is bounded; what a
-//! file may say beyond Docker's words.
+//! Tests that load complete stack files: error messages, size limits, and skep's extensions to
+//! Docker's format.
 
 use super::*;
 
@@ -37,7 +37,7 @@ fn refused(text: &str) -> String {
     }
 }
 
-/// The only service of a file that has a `web`.
+/// Loads a file whose only service, `web`, has `fields`, and returns that service.
 #[track_caller]
 fn service(fields: &str) -> Service {
     let text = format!("services:\n  web:\n    image: web\n    {fields}\n");
@@ -46,7 +46,7 @@ fn service(fields: &str) -> Service {
 }
 
 #[test]
-fn a_refusal_names_the_place_the_field_and_the_way_out() {
+fn errors_give_the_position_the_field_and_a_fix() {
     let service = |fields: &str| refused(&format!("services:\n  web:\n    {fields}\n"));
     for (fields, message) in [
         (
@@ -119,7 +119,7 @@ fn a_refusal_names_the_place_the_field_and_the_way_out() {
 }
 
 #[test]
-fn what_is_there_already_is_not_described() {
+fn rejects_conflicting_volume_network_and_secret_options() {
     for (text, message) in [
         (
             "volumes:\n  data: {external: true, driver: local}",
@@ -139,7 +139,7 @@ fn what_is_there_already_is_not_described() {
 }
 
 #[test]
-fn hostile_files_are_refused_before_they_grow() {
+fn rejects_alias_bombs_deep_nesting_and_oversized_files() {
     let mut bomb = "x-0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
     for level in 1..12 {
         let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
@@ -160,7 +160,7 @@ fn hostile_files_are_refused_before_they_grow() {
 }
 
 #[test]
-fn versions_agree_or_are_left_out() {
+fn versions_must_match_or_be_omitted() {
     let of = |version: &str| format!("version: '{version}'\nservices: {{}}\n");
     let version = |texts: &[&str]| load(texts).map(|loaded| loaded.stack.version.0);
     assert_eq!(version(&[&of("3")]).as_deref(), Ok("3.13"));
@@ -193,7 +193,7 @@ fn limits_beside_deploy_are_moved_into_it() {
 }
 
 #[test]
-fn a_later_file_takes_back_and_replaces_what_an_earlier_one_says() {
+fn a_later_file_can_reset_and_override_fields() {
     let one = "services:\n  old: {image: old}\n  web: {image: web, ports: ['80:80'], mem_limit: 64m, \
                environment: {A: 1, B: 2}, env_file: none.env, extra_hosts: ['a=::1', 'b=::2']}";
     let other = "services:\n  old: !reset null\n  web: {ports: !override ['81:81'], mem_limit: !reset 0, \
@@ -225,7 +225,7 @@ fn a_later_file_takes_back_and_replaces_what_an_earlier_one_says() {
 }
 
 #[test]
-fn a_later_file_takes_back_and_replaces_a_schedule() {
+fn a_later_file_can_reset_and_override_a_schedule() {
     let one = "services: {web: {image: web, deploy: {schedule: {cron: '@daily', zone: UTC}}}}";
     for (stated, cron) in [
         ("!reset null", None),
@@ -239,7 +239,7 @@ fn a_later_file_takes_back_and_replaces_a_schedule() {
     }
 }
 
-/// Where Docker's client loses something that stands in a file.
+/// Covers cases in which Docker's client drops values when it merges files.
 #[test]
 fn merging_loses_nothing() {
     let one = "services: {web: {ports: ['53:53', '53:53/udp', '80', '81'], healthcheck: {test: a}, \
@@ -281,9 +281,9 @@ fn devices_and_privileges_become_labels() {
     );
 }
 
-/// Docker's client passes both over.
+/// Docker's client ignores both `tmpfs` and `shm_size`.
 #[test]
-fn folders_in_memory_become_mounts() {
+fn tmpfs_and_shm_size_become_tmpfs_mounts() {
     let mounts = |fields: &str| {
         let text = format!("services: {{web: {{image: web, {fields}}}}}");
         let specs = load(&[&text]).and_then(|loaded| loaded.specs("shop"));
@@ -329,7 +329,7 @@ fn folders_in_memory_become_mounts() {
 }
 
 #[test]
-fn labels_and_rights_come_from_files_too() {
+fn labels_and_seccomp_profiles_are_read_from_files() {
     let text = "services:\n  web:\n    image: web\n    labels: {a: own}\n    \
                 label_file: [web.labels]\n    \
                 security_opt: ['no-new-privileges:true', seccomp=web.json]";
@@ -361,7 +361,7 @@ fn labels_and_rights_come_from_files_too() {
     assert!(rights.no_new_privileges);
     assert_eq!((&*seccomp.mode, &*seccomp.profile), ("custom", "e30="));
 
-    // A bundle takes the profile along.
+    // A bundle inlines the profile.
     let web = loaded.stack.services.get_mut("web").expect("it is there");
     assert_eq!(web.security_opt[1].text, "seccomp=web.json");
     web.security_opt[1].take_in_file();
@@ -377,7 +377,7 @@ fn labels_and_rights_come_from_files_too() {
 }
 
 #[test]
-fn rights_that_no_task_gets_are_named() {
+fn reports_unsupported_security_options() {
     for (option, is_named) in [
         ("no-new-privileges", false),
         ("seccomp:unconfined", false),
@@ -395,7 +395,7 @@ fn rights_that_no_task_gets_are_named() {
 }
 
 #[test]
-fn a_service_shares_with_its_node_what_it_asks_for() {
+fn a_service_can_use_the_host_network_pid_and_ipc_namespaces() {
     let text =
         "services: {a: {image: a, network_mode: host, pid: host, ipc: host, ports: ['80:80']}}";
     let loaded = load(&[text]).expect("it is sound");
@@ -439,7 +439,7 @@ fn long_forms_of_the_compose_specification_are_read() {
 }
 
 #[test]
-fn what_has_no_effect_is_named() {
+fn reports_dropped_unsupported_and_deprecated_options() {
     let text = "name: shop\nservices:\n  web: {image: web, pull_policy: always, links: [b], ipc: private, expose: [80]}";
     let remarks = load(&[text]).expect("it is sound").remarks;
     let dropped: Vec<_> = remarks.ineffective.dropped.into_iter().collect();
@@ -454,14 +454,14 @@ fn what_has_no_effect_is_named() {
 }
 
 #[test]
-fn paths_start_from_the_folder() {
+fn relative_paths_resolve_against_the_stack_directory() {
     let web = service("volumes: ['.:/a', '../x:/b', '~/y:/c', '/z/:/d']");
     let sources: Vec<_> = web.volumes.0.iter().map(|m| m.source.as_str()).collect();
     assert_eq!(sources, ["/stacks/web", "/stacks/x", "/me/y", "/z/"]);
 }
 
 #[test]
-fn what_a_service_names_must_be_in_the_stack() {
+fn rejects_undefined_references_and_conflicting_service_options() {
     let one = "services:\n  web:\n    image: web\n    networks: [front]\nnetworks: {front: }";
     for (fields, message) in [
         (
@@ -497,7 +497,7 @@ fn what_a_service_names_must_be_in_the_stack() {
 }
 
 #[test]
-fn the_config_with_a_services_account_is_among_its_configs() {
+fn credential_spec_config_is_added_to_the_service_configs() {
     let text = "services: {web: {image: web, configs: [b], credential_spec: {config: a}}}\n\
                 configs: {a: {file: ./a, name: own}, b: {file: ./b}}";
     let loaded = load(&[text]).expect("it is sound");
@@ -551,9 +551,9 @@ fn secrets_and_configs_come_from_files_variables_or_the_stack_itself() {
     );
 }
 
-/// Docker's client passes every one of them over.
+/// Docker's client ignores all static addresses.
 #[test]
-fn a_service_of_one_task_gets_the_address_that_the_file_names() {
+fn a_single_task_service_gets_its_static_address() {
     let fixed = |deploy: &str, address: &str| {
         let text = format!(
             "services:\n  web:\n    image: web\n    deploy: {{{deploy}}}\n    networks: {{front: {{{address}}}}}\n\
@@ -569,7 +569,7 @@ fn a_service_of_one_task_gets_the_address_that_the_file_names() {
     };
     let both = "ipv4_address: 10.9.0.5, ipv6_address: 'fd00::5'";
     assert_eq!(fixed("", both).as_deref(), Some("10.9.0.5,fd00::5"));
-    // The cluster gives out what is far from what was asked for.
+    // The cluster allocates dynamic addresses from a range away from the static one.
     let own = "ipv4_address: 10.9.0.5, driver_opts: {skep.ip: 10.9.0.6}";
     assert_eq!(fixed("", own).as_deref(), Some("10.9.0.6"));
     for (deploy, address) in [
@@ -584,7 +584,7 @@ fn a_service_of_one_task_gets_the_address_that_the_file_names() {
 }
 
 #[test]
-fn an_address_on_a_network_that_is_there_already_is_passed_over_aloud() {
+fn warns_that_a_static_address_on_an_external_network_is_ignored() {
     let warnings = |on: &str| {
         let text = format!(
             "services:\n  web:\n    image: web\n    networks: {{lan: {{{on}}}}}\n\
@@ -600,7 +600,7 @@ fn an_address_on_a_network_that_is_there_already_is_passed_over_aloud() {
 }
 
 #[test]
-fn keys_beyond_docker_become_labels() {
+fn extension_keys_become_labels() {
     let labels = |service: Service| {
         let own = service.deploy.labels.0.into_iter();
         own.map(|(name, value)| format!("{name}={value}"))
@@ -643,7 +643,7 @@ fn keys_beyond_docker_become_labels() {
 }
 
 #[test]
-fn a_service_waits_for_whom_any_of_its_files_names() {
+fn depends_on_is_merged_across_files() {
     let one = "x-skep-depends: true\nservices: {web: {depends_on: {db: {condition: service_healthy}, \
                cache: }}}";
     for (others, label) in [
@@ -660,7 +660,7 @@ fn a_service_waits_for_whom_any_of_its_files_names() {
 }
 
 #[test]
-fn who_is_waited_for_must_be_in_the_stack() {
+fn required_dependencies_must_be_in_the_stack() {
     let specs = |others: &str| {
         let text = format!(
             "x-skep-depends: true\nservices:\n  cache: {{image: db}}\n  \
@@ -696,7 +696,7 @@ fn who_is_waited_for_must_be_in_the_stack() {
 }
 
 #[test]
-fn conditions_that_nobody_waits_for_are_named() {
+fn reports_depends_on_conditions_as_dropped_without_x_skep_depends() {
     let file = |db: &str| {
         format!("services: {{web: {{image: web, depends_on: {{db: {db}}}}}, db: {{image: db}}}}")
     };
@@ -713,7 +713,7 @@ fn conditions_that_nobody_waits_for_are_named() {
 }
 
 #[test]
-fn profiles_choose_services_and_others_are_extended() {
+fn profiles_select_services_and_inactive_ones_can_be_extended() {
     let text = "services:\n  base: {image: web, profiles: [none], environment: {A: 1}, ports: [80]}\n  \
                 web: {extends: {service: mid}, environment: {B: 2}}\n  \
                 mid: {extends: base, image: other, profiles: [debug, test]}\n";
@@ -756,7 +756,7 @@ fn profiles_choose_services_and_others_are_extended() {
 }
 
 #[test]
-fn all_files_say_of_which_profiles_a_service_is() {
+fn service_profiles_are_merged_across_files() {
     let one = "services: {web: {image: web, profiles: [debug]}}";
     for (field, active, is_there) in [
         ("user: me", "", false),
@@ -784,7 +784,7 @@ fn all_files_say_of_which_profiles_a_service_is() {
 }
 
 #[test]
-fn included_files_come_first_with_paths_of_their_own() {
+fn included_files_load_first_and_resolve_their_own_paths() {
     let file = |text: &str| File {
         name: "a.yml".into(),
         text: text.into(),
@@ -875,7 +875,7 @@ fn included_files_have_variables_of_their_own() {
 }
 
 #[test]
-fn what_an_included_file_names_is_filled_in_with_its_own_variables() {
+fn env_files_and_secrets_of_an_included_file_use_its_variables() {
     let mut fetch = |path: &str| match path {
         "/stacks/web/db/stack.yml" => Ok("services: {db: {image: db, env_file: [db.env]}}\n\
                                           secrets: {key: {environment: KEY}}"
@@ -901,7 +901,7 @@ fn what_an_included_file_names_is_filled_in_with_its_own_variables() {
 }
 
 #[test]
-fn an_included_file_resets_nothing_outside_its_application() {
+fn reset_in_an_included_file_applies_only_within_that_include() {
     let mut fetch = |path: &str| {
         let text = match path {
             "/stacks/web/one.yml" => "services: {db: {image: db, ports: [80]}}",
@@ -930,7 +930,7 @@ fn an_included_file_resets_nothing_outside_its_application() {
 }
 
 #[test]
-fn services_of_other_files_are_extended() {
+fn extends_services_from_other_files() {
     let with = |text: &str| {
         let mut fetch = |path: &str| {
             match path {
@@ -993,7 +993,7 @@ fn services_of_other_files_are_extended() {
 }
 
 #[test]
-fn what_compose_reads_differently_is_warned_of() {
+fn warns_about_input_that_compose_reads_differently() {
     let warnings = |text: &str| load(&[text]).unwrap().remarks.warnings.join("\n");
     let web = "services:\n  web:\n    image: web\n";
     assert_eq!(

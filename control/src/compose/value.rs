@@ -1,5 +1,5 @@
-//! The values of a stack file that may be written in several ways: sizes,
-//! durations, lists that may be one word, mappings that may be lists.
+//! Stack file values that have several notations: sizes, durations, lists that may be a single
+//! string, and mappings that may be lists.
 
 use super::model::Attachment;
 use super::node::{Entry, Node, Value};
@@ -9,7 +9,7 @@ use super::shell;
 use crate::units;
 use std::collections::BTreeMap;
 
-/// A text that may be written as a number: `cpus: 0.5`.
+/// A string that may be written as a number: `cpus: 0.5`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scalar(pub String);
 
@@ -31,11 +31,11 @@ impl Part for Scalar {
     }
 }
 
-/// A variable of the client's environment, by its name.
+/// A reference to a variable in the client's environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Variable {
     pub name: String,
-    /// What it is to the file that names it; `None`: it is not set.
+    /// The value in the environment of the file that refers to it. `None` if unset.
     pub(super) value: Option<String>,
 }
 
@@ -122,7 +122,7 @@ impl Part for Size {
     }
 }
 
-/// A share of one, as precise as Docker's client keeps it.
+/// A ratio, stored as `f32` to match the precision of Docker's client.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Ratio(pub f32);
 
@@ -139,12 +139,12 @@ impl Part for Ratio {
         self.0 == 0.0
     }
     fn print(&self) -> Value {
-        // By its own shortest digits: 0.3, and not 0.30000001192092896.
+        // Convert through the shortest decimal form to print 0.3, not 0.30000001192092896.
         Value::Float(self.0.to_string().parse().unwrap_or_default())
     }
 }
 
-/// Texts, or one alone.
+/// A list of strings, or a single string.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Texts(pub Vec<String>);
 
@@ -166,17 +166,17 @@ impl Part for Texts {
     }
 }
 
-/// Another service that one depends on.
+/// One entry of `depends_on`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dependency {
     pub service: String,
-    /// What it is waited for to be, if it is.
+    /// The condition to wait for, if any.
     pub condition: Option<String>,
-    /// Else it is not waited for where the stack has it not.
+    /// If false, the dependency is ignored when the service is not in the stack.
     pub is_required: bool,
 }
 
-/// Other services, in the files' order.
+/// The entries of `depends_on`, in file order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dependencies(pub Vec<Dependency>);
 
@@ -191,7 +191,7 @@ impl Part for Dependencies {
             };
             return Ok(Self(names.into_iter().map(one).collect()));
         };
-        // What Compose says of each, `beyond` has read, and left as a list.
+        // `beyond` has already parsed each entry's options into a `[condition, required]` list.
         let one = |entry: &Entry| {
             let (condition, required) = match entry.node.items() {
                 Ok([condition, required]) => (condition.text().ok(), required.boolean().ok()),
@@ -246,8 +246,8 @@ impl Part for Command {
     }
 }
 
-/// How health is tested: `CMD` and words, or `CMD-SHELL` and a line, which a
-/// text alone is.
+/// A health check command: `CMD` and arguments, or `CMD-SHELL` and a command line. A plain string
+/// means `CMD-SHELL`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Test(pub Vec<String>);
 
@@ -258,7 +258,7 @@ impl Part for Test {
             _ => Part::read(node, dropped).map(Self),
         }
     }
-    /// Docker's client appends one test to the other, which then never passes.
+    /// Replaces the command. Docker's client concatenates the two, so the check never passes.
     fn lay_over(&mut self, over: Self) {
         if !over.0.is_empty() {
             *self = over;
@@ -272,7 +272,7 @@ impl Part for Test {
     }
 }
 
-/// Texts by name, or a list of `name=text`.
+/// A mapping of strings, or a list of `name=value`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pairs(pub BTreeMap<String, String>);
 
@@ -297,8 +297,7 @@ impl Part for Pairs {
     }
 }
 
-/// Variables; one without a value has the one that the client's environment
-/// has for it.
+/// Environment variables. A variable without a value takes it from the client's environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment(pub BTreeMap<String, Option<String>>);
 
@@ -328,10 +327,10 @@ impl Part for Environment {
     }
 }
 
-/// What may have pairs.
+/// The expected type in error messages about key-value pairs.
 const PAIRS: &str = "a mapping or a list";
 
-/// A mapping, or a list of names, each with a value behind `=`.
+/// Parses a mapping, or a list of `name=value` or bare `name` items.
 fn pairs(node: &Node) -> Result<Vec<(String, Option<String>)>, Problem> {
     if let Value::List(items) = &node.value {
         let pair = |(number, item): (usize, &Node)| {
@@ -354,8 +353,8 @@ fn pairs(node: &Node) -> Result<Vec<(String, Option<String>)>, Problem> {
     entries.iter().map(pair).collect()
 }
 
-/// Names and addresses, each `name:address`; also written `name=address`, or
-/// as a mapping, in which one may have several, and IPv6 in brackets.
+/// Extra hosts, stored as `name:address`. The input may also be `name=address`, or a mapping with
+/// one or more addresses per name. IPv6 addresses may be in brackets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hosts(pub Vec<String>);
 
@@ -406,7 +405,7 @@ impl Part for Hosts {
     }
 }
 
-/// One limit of a process's resources; a number alone is both.
+/// A process resource limit. A single number sets both the soft and the hard limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ulimit {
     pub soft: i64,
@@ -457,8 +456,8 @@ impl Part for Ulimit {
     }
 }
 
-/// Whether something is there already, under a name of its own or, in older
-/// files, one that stands here.
+/// The `external` key: whether the object already exists outside the stack. Older files give its
+/// name here, as `external.name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct External {
     pub is_external: bool,
@@ -498,17 +497,17 @@ impl Part for External {
     }
 }
 
-/// Files of variables, read before `environment`.
+/// The `env_file` entries, which are read before `environment`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EnvFiles(pub Vec<EnvFile>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EnvFile {
-    /// As it stands in the stack file.
+    /// The path as written in the stack file.
     pub path: String,
-    /// It is no mistake that it is missing.
+    /// A missing file is not an error.
     pub is_optional: bool,
-    /// `format: raw`: the values are meant literally.
+    /// `format: raw`: values are taken literally.
     pub(super) is_raw: bool,
     pub(super) place: Place,
 }
@@ -555,8 +554,7 @@ impl Part for EnvFiles {
     }
 }
 
-/// The networks of a service: a list of names, or a mapping that says how it is
-/// on each.
+/// The networks of a service: a list of names, or a mapping from name to attachment options.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Attachments(pub BTreeMap<String, Option<Attachment>>);
 
@@ -570,7 +568,7 @@ impl Part for Attachments {
             _ => Part::read(node, dropped).map(Self),
         }
     }
-    /// A later file's aliases take the place of the earlier ones.
+    /// Merges the attachments. A later file's aliases replace the earlier ones.
     fn lay_over(&mut self, over: Self) {
         for (name, over) in over.0 {
             let attachment = self.0.entry(name).or_default();

@@ -1,5 +1,5 @@
-//! Words of other Compose files: what has a place in a stack file is moved
-//! there, what has none is named, and what would be misunderstood is refused.
+//! Translates Compose keys that stack files lack. Keys with an equivalent are moved there, keys
+//! without effect are reported, and keys that cannot safely be ignored are rejected.
 
 use super::beyond;
 use super::node::{Entry, Merge, Node, Value};
@@ -8,8 +8,8 @@ use super::problem::Problem;
 use super::security;
 use std::collections::BTreeSet;
 
-/// What a swarm does not do, whoever asks: named at a deployment in one warning,
-/// as Docker's client does.
+/// Options that a swarm does not support. A deployment lists them in one warning, as Docker's
+/// client does.
 const UNSUPPORTED: &[&str] = &[
     "build",
     "cgroupns_mode",
@@ -25,10 +25,10 @@ const UNSUPPORTED: &[&str] = &[
     "userns_mode",
 ];
 
-/// Those of them that a service may share with its node all the same: `host`.
+/// Unsupported options that do work with the value `host`, which shares the node's namespace.
 const SHARED: &[&str] = &["ipc", "network_mode", "pid"];
 
-/// Without effect, and without need.
+/// Options that have no effect and are not needed, each with its explanation.
 const DEPRECATED: &[(&str, &str)] = &[
     (
         "container_name",
@@ -40,8 +40,8 @@ const DEPRECATED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Words that change what a service is, so that leaving them out would deploy
-/// something else.
+/// Keys that are rejected because ignoring them would deploy a different service, each with a
+/// suggested replacement.
 const FORBIDDEN: &[(&str, &str)] = &[
     (
         "volume_driver",
@@ -57,7 +57,7 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("memswap_limit", "set deploy.resources.limits.memory"),
 ];
 
-/// What Compose and its second version say beside `deploy`.
+/// Service-level keys of Compose and of file format 2, each with its equivalent under `deploy`.
 const MOVED: &[(&str, &[&str])] = &[
     ("cpus", &["deploy", "resources", "limits", "cpus"]),
     ("mem_limit", &["deploy", "resources", "limits", "memory"]),
@@ -72,15 +72,14 @@ const MOVED: &[(&str, &[&str])] = &[
 /// Options of services that are in a stack's files, but have no effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ineffective {
-    /// Words of Compose that stacks have not, and that are gone when the stack
-    /// is printed.
+    /// Compose keys that stack files lack. They are omitted when the stack is printed.
     pub dropped: BTreeSet<String>,
     pub unsupported: BTreeSet<&'static str>,
-    /// With the reason why they are not needed.
+    /// Deprecated keys, each with the reason why it is not needed.
     pub deprecated: BTreeSet<(&'static str, &'static str)>,
 }
 
-/// Brings one service into the words of a stack file.
+/// Rewrites one service into stack file syntax and records ineffective options in `found`.
 pub(super) fn translate(
     service: &mut Node,
     asked: beyond::Asked,
@@ -131,8 +130,7 @@ pub(super) fn translate(
     beyond::translate(entries, asked, &mut found.dropped)
 }
 
-/// Brings devices from their long form into the short one:
-/// `SOURCE:TARGET:PERMISSIONS`.
+/// Converts devices from the long form to the short form, `SOURCE:TARGET:PERMISSIONS`.
 fn shorten(devices: &mut [Node], dropped: &mut Dropped) -> Result<(), Problem> {
     const WORDS: &[&str] = &["source", "target", "permissions"];
     for (number, device) in devices.iter_mut().enumerate() {
@@ -158,7 +156,7 @@ fn shorten(devices: &mut [Node], dropped: &mut Dropped) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Puts the value at `path`, unless something stands there.
+/// Inserts the value at `path`, unless a value is already there.
 pub(super) fn put(entries: &mut Vec<Entry>, path: &[&str], moved: Entry) {
     let [first, rest @ ..] = path else {
         return;

@@ -1,16 +1,16 @@
-//! The face's half of greetings: asks, answers, and holds this member to the
-//! terms on which it may be believed.
+//! The part of `Consensus` that drives the incarnation handshake. It sends and handles handshake
+//! messages, and applies the voting restrictions under which a restarted member rejoins.
 //!
-//! **Invariant:** while in doubt, the library is told nothing.
+//! Invariant: while this member is unverified, the `raft` crate receives no input.
 
 use super::*;
 
 impl Consensus {
-    /// What this member says of itself.
+    /// Returns this member's term, log position and voters, for a handshake message.
     pub(super) fn standing(&self) -> Standing {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
-        // What may still be lost binds nobody.
+        // Report only persisted entries, because the others can still be lost.
         let durable = log.persisted;
         Standing {
             term: raft.term,
@@ -22,7 +22,7 @@ impl Consensus {
         }
     }
 
-    /// 0: not known.
+    /// Returns the term of the entry at `index`, or 0 if it is unknown.
     fn term_at(&self, index: u64) -> u64 {
         self.raw.raft.raft_log.term(index).unwrap_or_default()
     }
@@ -36,7 +36,7 @@ impl Consensus {
         }
     }
 
-    /// Asks `peer` for its life.
+    /// Requests the current incarnation of `peer`.
     pub(super) fn ask(&mut self, peer: u64) {
         if let Some(ask) = self.greeter.ask(peer) {
             self.greet(peer, ask);
@@ -60,7 +60,7 @@ impl Consensus {
         }
         if greeted.is_answer {
             self.compare(from, &greet.standing);
-            // It may be the first to say who the others are.
+            // This response may be the first to list the other voters.
             self.ask_around();
             self.reconsider();
         }
@@ -70,7 +70,8 @@ impl Consensus {
         }
     }
 
-    /// What an earlier life of it had, this one may have lost.
+    /// Resets the leader's replication progress for `peer`, whose new incarnation may have lost
+    /// entries.
     fn forget_progress(&mut self, peer: u64) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Leader || self.restoring.is_some() {
@@ -90,7 +91,8 @@ impl Consensus {
         self.raw.raft.send_append(peer);
     }
 
-    /// Ends the doubt when enough was heard.
+    /// Ends the unverified state if enough peers have responded, and applies the voting
+    /// restrictions.
     pub(super) fn reconsider(&mut self) {
         let own = self.standing();
         let me = self.raft_id();
@@ -102,14 +104,15 @@ impl Consensus {
             raft.become_follower(terms.term, 0);
         }
         if raft.vote == 0 {
-            // Nobody else gets its vote in this term.
+            // Vote for itself so that no other candidate gets its vote in this term.
             raft.vote = me;
         }
         self.floor = Some(terms.floor).filter(|floor| *floor > (own.last_term, own.last_index));
         self.bound_ticks = 0;
     }
 
-    /// Nobody may be left who could meet the terms.
+    /// Restarts verification after `BOUND_TICKS` ticks with a vote floor and no election timer
+    /// reset, because no remaining candidate may be able to reach the floor.
     pub(super) fn tick_bound(&mut self) {
         if self.floor.is_none() || self.raw.raft.election_elapsed == 0 {
             self.bound_ticks = 0;
@@ -123,8 +126,9 @@ impl Consensus {
         }
     }
 
-    /// Whoever believes to be the only voter learns of what came after its
-    /// image: others agreed, with it, on what it does not have.
+    /// Detects that a member that considers itself the only voter was restored from an old disk
+    /// image: a peer reports an entry that was committed with this member as a voter, but that this
+    /// member lacks.
     fn compare(&mut self, from: u64, theirs: &Standing) {
         let me = self.raft_id();
         let own = self.raw.store();
@@ -142,8 +146,8 @@ impl Consensus {
         }
     }
 
-    /// The others have gone another way: this member can't follow with what it
-    /// has.
+    /// Marks this member as stale because its log has diverged from the committed log. Returns the
+    /// reason.
     pub(super) fn contradict(&mut self, from: u64, index: u64, term: u64) -> String {
         let reason = format!(
             "member {from} and others agreed on entry {index} in term {term}, and this member \

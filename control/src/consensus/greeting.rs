@@ -1,51 +1,49 @@
-//! Whose life is whose, and whether this one may be believed.
+//! Incarnation handshake between Raft peers.
 //!
-//! Each start of a member is a *life* with a random number. Members talk only
-//! between lives that have greeted each other: the greeter names a number that
-//! was never used before, and only the life that was meant can answer it. So
-//! what an earlier life said, and what was said to it, counts no more.
+//! Each process start picks a random incarnation number. Members exchange Raft messages only
+//! between incarnations that have completed a handshake: one side sends a fresh nonce, which only
+//! the peer's current incarnation can echo. Messages from or to earlier incarnations are dropped.
 //!
-//! **Invariant:** a life is adopted on its answer to a question of this life,
-//! and a life in doubt gives its word on nothing.
+//! Invariant: a peer's incarnation is accepted only when it echoes a nonce of this incarnation, and
+//! an unverified incarnation neither votes nor acknowledges entries.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Members that are remembered: several times as many as ever make sense.
+/// Maximum number of tracked peers. Several times the size of any sensible Raft group.
 const PEERS_MAX: usize = 64;
 
-/// How long a life in doubt waits for the word of every other member before
-/// it takes that of as many as it needs, in ticks. Longer than any candidate
-/// keeps collecting votes, and than a message is under way.
+/// Ticks that an unverified member waits for all other members before it settles for a quorum.
+/// Longer than any election round and than any message is in flight.
 const DOUBT_TICKS: usize = 20;
 
-/// How often it asks, in ticks.
+/// Interval between handshake requests while unverified, in ticks.
 const ASK_TICKS: usize = 3;
 
-/// By how much the term grows when a member might have voted in a term that
-/// nobody in reach knows of; and by as much again at random, for it may have
-/// done so before and forgotten. A term takes most of a second at least, so
-/// that no cluster gets through so many in a hundred years.
+/// The term increase when a member may have voted in a term that no reachable peer knows. A random
+/// amount of up to the same size is added, because the member may have made such a jump before and
+/// lost the record. A term lasts most of a second at least, so no cluster uses this many in a
+/// hundred years.
 const TERMS_NEVER_REACHED: u64 = 1 << 32;
 
-/// A term that nobody has reached; `word` is random.
+/// Returns a term that no member has reached. `word` must be random.
 fn term_ahead(term: u64, word: u32) -> u64 {
     let ahead = TERMS_NEVER_REACHED + u64::from(word);
     term.saturating_add(ahead)
 }
 
-/// The term of a member that goes on alone. The others may have gone ahead without
-/// it, and a node that followed one of them hears no leader of an earlier term: so
-/// it is beyond a hundred such leaps.
+/// Returns the term for a member that forces a new single-member cluster. The others may have
+/// jumped ahead with `term_ahead`, and a node that followed one of them ignores leaders of lower
+/// terms, so the result exceeds a hundred such jumps.
 pub(super) fn term_forced(term: u64, word: u32) -> u64 {
     term_ahead(term.saturating_add(256 * TERMS_NEVER_REACHED), word)
 }
 
-/// Between members.
+/// A message between Raft members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Envelope {
     Greet(Greet),
-    /// The library's own bytes, from one life to another.
+    /// An encoded `raft` message, with the incarnations of the sender and the recipient.
     Raft {
         from: u32,
         to: u32,
@@ -54,25 +52,26 @@ pub(super) enum Envelope {
     },
 }
 
-/// "This is my life. Which is yours?"
+/// A handshake message. It carries the sender's incarnation and may request the recipient's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Greet {
     pub(super) life: u32,
-    /// To be given back in `answer`; 0: nothing is asked.
+    /// The value that the recipient must echo in `answer`, or 0 if no response is requested.
     pub(super) nonce: u32,
-    /// The other's nonce; 0: it has asked nothing.
+    /// The echoed nonce of the recipient, or 0 if this is not a response.
     pub(super) answer: u32,
     pub(super) standing: Standing,
 }
 
-/// What a member has durably, or will have before it says anything else.
+/// A member's term and log position. They are durable, or will be before the member sends anything
+/// else.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Standing {
     pub(super) term: u64,
     pub(super) last_term: u64,
     pub(super) last_index: u64,
     pub(super) commit: u64,
-    /// 0: no longer known.
+    /// The term of the entry at `commit`, or 0 if it is no longer known.
     pub(super) commit_term: u64,
     pub(super) voters: Vec<u64>,
 }
@@ -83,23 +82,23 @@ impl Standing {
     }
 }
 
-/// What a life in doubt takes upon itself to be believed again.
+/// The voting restrictions that an unverified member accepts in order to rejoin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Terms {
-    /// It votes for nobody in this term, nor in any before.
+    /// The member grants no vote in this term or an earlier one.
     pub(super) term: u64,
-    /// It votes only for who has the log up to here: (term, index).
+    /// The member votes only for candidates whose log reaches this (term, index).
     pub(super) floor: (u64, u64),
 }
 
-/// Another member.
+/// Handshake state for one peer.
 #[derive(Debug, Default)]
 struct Peer {
-    /// The life that is talked to.
+    /// The peer's confirmed incarnation.
     life: Option<u32>,
-    /// The nonce that waits for its answer, else 0.
+    /// The nonce of the outstanding request, or 0.
     asked: u32,
-    /// What it said of itself since this life is in doubt.
+    /// The log position that the peer has reported since this member became unverified.
     standing: Option<Standing>,
 }
 
@@ -108,24 +107,24 @@ struct Doubt {
     ticks: usize,
 }
 
-/// What a greeting led to.
+/// The result of handling a handshake message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Greeted {
     pub(super) reply: Option<Ask>,
-    /// Everything that is believed of what it has is of an earlier life.
+    /// The peer has a new incarnation, so its recorded replication progress is out of date.
     pub(super) is_new_life: bool,
-    /// It answered, so that its standing is as of now.
+    /// The message echoed the outstanding nonce, so its log position is current.
     pub(super) is_answer: bool,
 }
 
-/// A greeting, but for this member's standing.
+/// The nonce fields of an outgoing handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ask {
     pub(super) nonce: u32,
     pub(super) answer: u32,
 }
 
-/// This life among the others.
+/// This incarnation's handshake state with all peers.
 #[derive(Debug)]
 pub(super) struct Greeter {
     life: u32,
@@ -135,7 +134,7 @@ pub(super) struct Greeter {
 }
 
 impl Greeter {
-    /// `word` is random, and never 0 by more than chance.
+    /// Creates the state for a new incarnation. `word` must be random.
     pub(super) fn new(word: u64, is_in_doubt: bool) -> Self {
         Self {
             life: (word as u32).max(1),
@@ -151,12 +150,12 @@ impl Greeter {
     pub(super) fn is_in_doubt(&self) -> bool {
         self.doubt.is_some()
     }
-    /// Which life of `peer` is talked to.
+    /// Returns the confirmed incarnation of `peer`.
     pub(super) fn life_of(&self, peer: u64) -> Option<u32> {
         self.peers.get(&peer)?.life
     }
 
-    /// From now on this life is in doubt, as if it had just begun.
+    /// Marks this member as unverified again, as after a restart.
     pub(super) fn doubt(&mut self) {
         self.doubt = Some(Doubt::default());
         for peer in self.peers.values_mut() {
@@ -164,7 +163,7 @@ impl Greeter {
         }
     }
 
-    /// A greeting that asks `peer` for its life. `None`: it is one too many.
+    /// Returns a request for the incarnation of `peer`, or `None` if the peer table is full.
     pub(super) fn ask(&mut self, peer: u64) -> Option<Ask> {
         let fresh = self.fresh();
         let peer = self.peer(peer)?;
@@ -204,7 +203,8 @@ impl Greeter {
         greeted
     }
 
-    /// A tick has passed: whom of the others to ask. `own` is this member's.
+    /// Advances by one tick and returns the peers to send a request to. `own` is this member's log
+    /// position.
     pub(super) fn tick(&mut self, me: u64, own: &Standing) -> Vec<u64> {
         let Some(doubt) = &mut self.doubt else {
             return Vec::new();
@@ -216,7 +216,7 @@ impl Greeter {
         self.unheard(me, own)
     }
 
-    /// Whose word is missing.
+    /// Returns the other voters that have not reported their log position.
     pub(super) fn unheard(&self, me: u64, own: &Standing) -> Vec<u64> {
         let voters = self.voters(own).iter().copied();
         voters
@@ -224,7 +224,8 @@ impl Greeter {
             .collect()
     }
 
-    /// Whether enough was heard for the doubt to end, and on which terms.
+    /// Ends the unverified state and returns the voting restrictions if enough voters have
+    /// responded.
     pub(super) fn judge(&mut self, me: u64, own: &Standing) -> Option<Terms> {
         let doubt = self.doubt.as_ref()?;
         let voters = self.voters(own);
@@ -235,7 +236,7 @@ impl Greeter {
         let needed = others.clone().count();
         let heard = others.filter(|id| self.said(**id).is_some()).count();
         let majority = voters.len() / 2 + 1;
-        // Who knew nothing at all is only there because a majority is.
+        // A member with no state does not count itself: it needs a majority of other voters.
         let is_blank = own.voters.is_empty();
         let is_certain = heard == needed || heard >= majority;
         let is_voter = voters.contains(&me);
@@ -261,7 +262,7 @@ impl Greeter {
         })
     }
 
-    /// As whoever has agreed upon most knows them.
+    /// Returns the voters as known to the member with the highest commit index.
     fn voters<'a>(&'a self, own: &'a Standing) -> &'a [u64] {
         let said = self
             .peers
@@ -285,7 +286,7 @@ impl Greeter {
         Some(self.peers.entry(id).or_default())
     }
 
-    /// Who takes part no more makes room, long before there is none.
+    /// Removes former members once the peer table is more than half full.
     pub(super) fn prune(&mut self, is_member: impl Fn(u64) -> bool) {
         if self.peers.len() > PEERS_MAX / 2 {
             self.peers.retain(|id, _| is_member(*id));
@@ -303,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_goes_on_alone_is_beyond_those_who_went_ahead_without_it() {
+    fn forced_term_exceeds_a_hundred_term_jumps() {
         let others = (0..100).fold(7, |term, _| term_ahead(term, u32::MAX));
         assert!(term_forced(7, 0) > others);
     }
