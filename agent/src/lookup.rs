@@ -15,9 +15,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-/// Queries for one name. Multicast over Wi-Fi is not retransmitted.
+/// The number of attempts per name. Multicast over Wi-Fi is not retransmitted.
 const QUERIES: usize = 4;
-/// How long each waits for an answer.
+/// The response timeout of each attempt.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(450);
 
 /// Resolves `HOST:PORT`. Blocks.
@@ -57,7 +57,7 @@ async fn query(name: &str) -> io::Result<Vec<IpAddr>> {
     // From a port other than 5353, so that responders answer by unicast.
     let socket = mdns::open(0)?;
     for _ in 0..QUERIES {
-        // One question in each packet: some responders read no more.
+        // Send one question per packet, since some responders read only the first.
         for kind in [TYPE::A, TYPE::AAAA] {
             mdns::send(&socket, &mdns::interfaces(), |_| question(name, kind)).await;
         }
@@ -75,7 +75,7 @@ async fn query(name: &str) -> io::Result<Vec<IpAddr>> {
     Ok(Vec::new())
 }
 
-/// Collects addresses until one is of IPv4.
+/// Collects addresses until an IPv4 address arrives.
 async fn collect(socket: &UdpSocket, name: &str, found: &mut Vec<IpAddr>) -> io::Result<()> {
     let mut packet = [0; mdns::PACKET_MAX];
     while !found.iter().any(IpAddr::is_ipv4) {
@@ -96,8 +96,8 @@ fn question(name: &str, kind: TYPE) -> Option<Vec<u8>> {
     packet.build_bytes_vec().ok()
 }
 
-/// Returns the addresses of `name` in a response. Link-local IPv6 addresses are left
-/// out, as they cannot be passed on without their interface.
+/// Returns the addresses of `name` in a response. Omits link-local IPv6 addresses, which are
+/// unusable without their interface.
 fn answers(bytes: &[u8], name: &str) -> Vec<IpAddr> {
     let Some(packet) = mdns::parse(bytes).filter(|of| of.has_flags(PacketFlag::RESPONSE)) else {
         return Vec::new();

@@ -1,8 +1,7 @@
-//! The one binary of a node: agent, client and per-container shim.
+//! The entry point of the single binary that serves as agent, client and per-container shim.
 //!
-//! Which of the three it is gets decided here, before any thread exists: the
-//! shim clones a container's first process, and a clone of a process with
-//! threads may inherit a lock that nobody will ever release.
+//! The role is chosen here, before any thread exists. The shim clones the container's init process,
+//! and the clone of a multithreaded process may inherit a lock that is never released.
 
 mod api;
 mod backend;
@@ -31,7 +30,7 @@ mod transport;
 mod volumes;
 mod wifi;
 
-/// What this program calls itself.
+/// The version that this binary reports.
 const VERSION: &str = match cfg!(feature = "next") {
     true => concat!(env!("CARGO_PKG_VERSION"), "-next"),
     false => env!("CARGO_PKG_VERSION"),
@@ -41,7 +40,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// What this process is, by the name it was called by and its first word.
+/// The role of this process, selected by its executable name and first argument.
 #[derive(Debug, PartialEq, Eq)]
 enum Role {
     Agent,
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn name_and_first_word_pick_the_role() {
+    fn executable_name_and_first_argument_select_the_role() {
         assert_eq!(of("/usr/bin/skep", Some("agent")), Role::Agent);
         assert_eq!(of("skep", Some("shim")), Role::Shim);
         assert_eq!(of("/sbin/docker-init", Some("--")), Role::Shim);

@@ -13,11 +13,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 pub(crate) const PORT: u16 = 5353;
-/// RFC 6762: shows that a packet crossed no router.
+/// The IP TTL. Per RFC 6762, 255 shows that a packet crossed no router.
 const HOPS: u32 = 255;
 /// Largest packet that is read, in bytes.
 pub(crate) const PACKET_MAX: usize = 1500;
-/// Network interfaces spoken on.
+/// The maximum number of network interfaces used.
 const INTERFACES_MAX: usize = 16;
 
 /// Opens a socket for both IP families. Other programs may share its port.
@@ -44,10 +44,10 @@ pub(crate) fn open(port: u16) -> io::Result<UdpSocket> {
     std::net::UdpSocket::from(socket).try_into()
 }
 
-/// The interfaces that other machines may be behind: not the loopback, and not
-/// those of containers.
+/// Returns the indexes of the interfaces that may reach other machines. Excludes loopback and
+/// container interfaces.
 pub(crate) fn interfaces() -> Vec<u32> {
-    // Lists what can do multicast, in the network namespace of this process.
+    // This file lists the multicast-capable interfaces in this network namespace.
     let text = std::fs::read_to_string("/proc/self/net/igmp").unwrap_or_default();
     listed(&text)
 }
@@ -60,12 +60,12 @@ pub(crate) fn listed(text: &str) -> Vec<u32> {
         let is_inside = name == "lo" || name.starts_with("veth") || name.starts_with("br-");
         (!is_inside).then_some(index)
     };
-    // Below each interface its groups follow, indented.
+    // Each interface is followed by its groups, which are indented.
     let lines = text.lines().filter(|line| !line.starts_with([' ', '\t']));
     lines.filter_map(of_line).take(INTERFACES_MAX).collect()
 }
 
-/// Listens on these; again is no harm.
+/// Joins the mDNS multicast groups on these interfaces. Idempotent.
 pub(crate) fn join(socket: &UdpSocket, interfaces: &[u32]) {
     let any = Ipv4Addr::UNSPECIFIED;
     for index in interfaces {
@@ -74,14 +74,14 @@ pub(crate) fn join(socket: &UdpSocket, interfaces: &[u32]) {
     }
 }
 
-/// Says on each interface what is to be said there, in both families: one may
-/// have no address, and then nothing leaves in it.
+/// Sends the result of `packet` on each interface, over both IPv4 and IPv6. Nothing is sent for a
+/// family in which the interface has no address.
 pub(crate) async fn send(
     socket: &UdpSocket,
     interfaces: &[u32],
     packet: impl Fn(u32) -> Option<Vec<u8>>,
 ) {
-    // Interfaces come and go with the cables.
+    // Join again, because interfaces can appear at any time.
     join(socket, interfaces);
     let any = Ipv4Addr::UNSPECIFIED;
     let is_v4 = socket.local_addr().is_ok_and(|addr| addr.is_ipv4());
@@ -104,12 +104,12 @@ pub(crate) async fn send(
     }
 }
 
-/// `None`: nothing that can be read. What the header counts is looked at first,
-/// for memory is reserved by it: twelve bytes may announce 65,535 records.
+/// Parses a packet, or returns `None` if it is malformed. Checks the header's counts first, because
+/// the parser allocates by them and a 12-byte header can claim 65,535 records.
 pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
     /// The root's name, a type and a class.
     const QUESTION_BYTES_MIN: usize = 5;
-    /// The same, how long it is kept, and a length.
+    /// The root name, a type, a class, a TTL and a length.
     const RECORD_BYTES_MIN: usize = 11;
     let count = |at: usize| {
         let bytes = bytes.get(at..at + 2)?;

@@ -44,7 +44,7 @@ impl JsonFile {
         self.pending.push(b'\n');
     }
 
-    /// Opens the file anew each time, since users truncate and remove it.
+    /// Writes the pending lines. Reopens the file each time, since users may truncate or remove it.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let lines = std::mem::take(&mut self.pending);
         if lines.is_empty() {
@@ -56,7 +56,7 @@ impl JsonFile {
             self.rotate()?;
             (file, size) = (open(&self.path)?, 0);
         }
-        // Half a line would spoil the next one.
+        // Undo a partial write, which would corrupt the next line.
         file.write_all(&lines)
             .inspect_err(|_| drop(file.set_len(size)))
     }

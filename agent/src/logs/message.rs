@@ -1,28 +1,25 @@
-//! A line in the words of a log server: syslog's (RFC 3164, RFC 5424) and the
-//! journal's own protocol, with Docker's fields.
-//!
-//! Pure. Does not know: sockets, containers.
+//! Formats log lines for syslog (RFC 3164, RFC 5424) and for journald's native protocol, with
+//! Docker's fields. No I/O.
 
 use serde::{Deserialize, Serialize};
 use skep_control::model::{SECOND, WallTime};
 use std::fmt::Write as _;
 
-/// Syslog's number for an error and for information: what comes from stderr
-/// and from stdout.
+/// The syslog severities for stderr (error) and stdout (informational).
 const SEVERITIES: [u8; 2] = [3, 6];
 
-/// How a line is told.
+/// The output format of a log line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Form {
     Syslog(Syslog),
-    /// Fields that every message has: `NAME` and value.
+    /// The journald protocol. Holds the name and value of the fields added to every message.
     Journal(Vec<(String, String)>),
     Gelf(super::Gelf),
     /// Docker's JSON lines with these attributes. They go to a file, not to a server.
     Json(skep_control::model::Labels),
 }
 
-/// Who speaks to syslog, and in which of its dialects.
+/// The header fields and format of syslog messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Syslog {
     /// 0 to 23.
@@ -30,26 +27,26 @@ pub(crate) struct Syslog {
     pub(crate) dialect: Dialect,
     pub(crate) tag: String,
     pub(crate) hostname: String,
-    /// Seconds that the node's time is ahead of UTC.
+    /// The node's offset from UTC, in seconds east.
     pub(crate) utc_offset: i32,
-    /// Each message begins with its length, as RFC 5425 has it over TLS.
+    /// Prefixes each message with its length (octet counting), as RFC 5425 requires over TLS.
     pub(crate) is_counted: bool,
 }
 
 /// Docker's `syslog-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Dialect {
-    /// Without the host's name, as programs speak to their own node's server.
+    /// Omits the hostname, as is usual for messages to the local syslog daemon.
     Local,
     Rfc3164,
     Rfc5424,
     Rfc5424Micro,
 }
 
-/// A line, or a piece of a long one.
+/// A log line, or a fragment of a long line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Line<'a> {
-    /// Wall nanoseconds since 1970.
+    /// Unix time in nanoseconds.
     pub(super) time: i64,
     pub(super) stderr: bool,
     /// Counts from 1.
@@ -60,7 +57,7 @@ pub(super) struct Line<'a> {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
-    /// The number of the line's first piece.
+    /// The sequence number of the line's first fragment.
     pub(super) first: u64,
     /// Counts from 1.
     pub(super) ordinal: u32,
@@ -74,7 +71,7 @@ impl Line<'_> {
 }
 
 impl Form {
-    /// What to send for a line. As in Docker, only the journal gets empty lines.
+    /// Returns the messages to send for a line. As in Docker, only journald gets empty lines.
     pub(super) fn messages(&self, line: &Line<'_>) -> Vec<Vec<u8>> {
         match self {
             Self::Journal(fields) => vec![journal(fields, line)],
@@ -130,7 +127,7 @@ impl Syslog {
     }
 }
 
-/// `Nov 14 22:13:20`, the day with two places.
+/// Formats a timestamp as `Nov 14 22:13:20`, with the day padded to two characters.
 fn stamp(time: &str) -> String {
     const MONTHS: [&str; 12] = [
         "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
@@ -157,7 +154,7 @@ fn journal(fields: &[(String, String)], line: &Line<'_>) -> Vec<u8> {
     let severity = line.severity();
     let mut own = format!("PRIORITY={severity}\n");
     let time = WallTime(line.time);
-    // Writing to a text never fails.
+    // Writing to a `String` never fails.
     let _ = write!(
         own,
         "SYSLOG_TIMESTAMP={time}\nCONTAINER_LOG_ORDINAL={}\n",
@@ -180,7 +177,7 @@ fn journal(fields: &[(String, String)], line: &Line<'_>) -> Vec<u8> {
     message
 }
 
-/// `NAME=value`, or with the value's length before it where it has line feeds.
+/// Appends `NAME=value`, or the length-prefixed form if the value contains a newline.
 fn field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
     message.extend(name.as_bytes());
     if value.contains(&b'\n') {
@@ -210,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_adds_neither_a_message_nor_a_field() {
+    fn tag_cannot_inject_a_message_or_field() {
         let syslog = Syslog {
             facility: 16,
             dialect: Dialect::Rfc5424,
@@ -225,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn syslog_has_its_dialects() {
+    fn formats_each_syslog_format() {
         let pid = std::process::id();
         let told = |dialect, utc_offset| {
             let syslog = Syslog {
@@ -265,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_may_say_how_long_it_is() {
+    fn octet_counting_prefixes_the_message_length() {
         let mut syslog = Syslog {
             facility: 1,
             dialect: Dialect::Rfc5424,
@@ -281,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_gets_fields() {
+    fn journald_message_contains_all_fields() {
         let form = Form::Journal(vec![
             ("CONTAINER_NAME".into(), "web".into()),
             ("NOTE".into(), "a\nb".into()),

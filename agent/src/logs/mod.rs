@@ -1,23 +1,18 @@
-//! A container's output on disk: a bounded ring of files; and on its way to a
-//! log server.
+//! Stores container output in a bounded ring of files and forwards it to log servers.
 //!
-//! Owns: the format, the writer (in the shim) and the reader and follower (in
-//! the agent). stdout and stderr are kept apart by a flag on every record, in
-//! the order in which they were read.
+//! This module contains the record format, the writer (which runs in the shim), and the reader and
+//! follower (which run in the agent). stdout and stderr records are stored in the order they were
+//! read, each with a flag for its stream.
 //!
-//! Invariant: a record is a line, or a part of a line longer than
-//! [`LINE_BYTES_MAX`] with the partial flag, as Docker cuts them; a reader sees
-//! whole records only, whatever was cut off the tail by a crash.
+//! Invariant: a record is one line, or a fragment of a line longer than [`LINE_BYTES_MAX`] with the
+//! partial flag set, split as in Docker. A reader only sees complete records, even if a crash
+//! truncated the file.
 //!
-//! The ring is `max_file` files of `max_size` bytes. The default is 2 of 5 MB:
-//! docker's json-file never forgets and fills cards; a board that runs twenty
-//! containers gives 200 MB at most to logs here. Nothing is synced: the kernel
-//! gathers writes for some thirty seconds, so that a chatty container costs a
-//! card few large writes; a power cut loses at most those seconds, a crash of
-//! the agent or of the shim nothing. Where it is wanted, the agent packs the
-//! files that are full.
-//!
-//! Does not know: containers, the API's framing, time zones.
+//! The ring has `max_file` files of `max_size` bytes. The default is 2 files of 5 MB, so twenty
+//! containers use at most 200 MB, whereas Docker's json-file driver is unbounded by default and
+//! fills disks. There is no fsync: the kernel batches writes for about 30 seconds, so a verbose
+//! container causes only a few large disk writes. A power failure loses at most those seconds, and
+//! a crash of the agent or the shim loses nothing. If configured, the agent compresses full files.
 
 mod connection;
 mod format;
@@ -41,18 +36,18 @@ pub(crate) use crate::tls::Trust;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// The ring's folder in a task's.
+/// The name of the log directory inside a task's directory.
 const FOLDER: &str = "log";
 
-/// Bytes of one file of the ring, unless `max-size` says otherwise.
+/// The default `max-size`: bytes per log file.
 pub(crate) const FILE_BYTES_DEFAULT: u64 = 5_000_000;
-/// Files of the ring, unless `max-file` says otherwise.
+/// The default `max-file`: number of log files.
 pub(crate) const FILES_DEFAULT: u32 = 2;
 
-/// How much to keep.
+/// Log retention and forwarding options.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Options {
-    /// Bytes; 0 keeps nothing at all (the `none` driver).
+    /// Bytes per file. 0 stores nothing (the `none` driver).
     pub(crate) max_size: u64,
     pub(crate) max_file: u32,
     /// A log server or JSON file that gets every line, too.
@@ -69,19 +64,19 @@ impl Default for Options {
     }
 }
 
-/// One record.
+/// One log record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Wall nanoseconds since 1970, when the shim read it.
+    /// The time at which the shim read the output, as Unix time in nanoseconds.
     pub(crate) time: i64,
     pub(crate) stderr: bool,
-    /// The line goes on in the next record of the same stream.
+    /// The line continues in the next record of the same stream.
     pub(crate) partial: bool,
     /// Without the newline.
     pub(crate) data: Vec<u8>,
 }
 
-/// The numbers of a ring's files, oldest first.
+/// Returns the numbers of the log files in a directory, oldest first.
 fn files(folder: &Path) -> Vec<u64> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let number = |entry: std::fs::DirEntry| entry.file_name().to_str()?.parse().ok();

@@ -1,9 +1,9 @@
-//! Files of the ring that are full, made smaller with gzip.
+//! Compresses full log files with gzip.
 //!
-//! The agent does it: a shim has no memory for it. A packed file takes the
-//! plain one's place and name in one step, so that a crash leaves either, the
-//! shim forgets it like any other, and who reads the plain one reads on.
-//! Places in a file are those in its plain text, however it is kept.
+//! The agent does this because a shim cannot spare the memory. The compressed file atomically
+//! replaces the plain one under the same name. A crash therefore leaves one of the two, the shim
+//! rotates it out like any other file, and readers that have the plain file open can continue. File
+//! offsets always refer to the uncompressed data.
 
 use super::{FOLDER, file_name, files};
 use flate2::Compression;
@@ -15,15 +15,17 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// How a packed file begins: for a plain one, the length of a record longer
-/// than any is.
+/// The first bytes of a gzip file. In a plain log file they would encode an impossibly large record
+/// length.
 const MAGIC: [u8; 3] = [0x1f, 0x8b, 8];
 
-/// Packs what is full of tasks' rings; false when some of it could not be.
-/// `staged` is a path on the same file system, outside of the tasks' folders,
-/// which may be removed meanwhile. Blocking.
+/// Compresses the full log files of the given tasks. Returns false if any could not be compressed.
+/// Blocks.
+///
+/// `staged` is a temporary path on the same file system. It must be outside the task directories,
+/// which may be removed concurrently.
 pub(crate) fn pack<'a>(task_dirs: impl IntoIterator<Item = &'a Path>, staged: &Path) -> bool {
-    // A crash may have left one, and there may be nothing more to pack.
+    // Remove a leftover from a crash, even if there is nothing to compress.
     let _ = fs::remove_file(staged);
     let mut all = true;
     for task_dir in task_dirs {
@@ -47,7 +49,7 @@ fn pack_ring(task_dir: &Path, staged: &Path) -> io::Result<()> {
             false => replace(file, &path, staged),
         });
         match packed {
-            // The shim has forgotten it.
+            // The shim has rotated the file out.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             other => other?,
         }
@@ -62,26 +64,27 @@ pub(super) fn is_packed(file: &File) -> bool {
 
 fn replace(plain: File, path: &Path, staged: &Path) -> io::Result<()> {
     let replaced = write(plain, staged).and_then(|()| {
-        // Unlike a plain rename, it does not bring back a file that is gone.
+        // Unlike a plain rename, an exchange does not recreate a deleted file.
         let exchanged = renameat_with(CWD, staged, CWD, path, RenameFlags::EXCHANGE);
         exchanged.map_err(io::Error::from)
     });
-    // The plain file now, or part of a packed one.
+    // This is now the plain file, or an incomplete compressed one.
     let _ = fs::remove_file(staged);
     replaced
 }
 
-/// Durably: the plain file, which goes, may have been on the card for long.
+/// Writes the compressed copy and syncs it, because the plain file that it replaces may already be
+/// durable.
 fn write(mut plain: File, staged: &Path) -> io::Result<()> {
     let mut packed = GzEncoder::new(File::create(staged)?, Compression::default());
     io::copy(&mut plain, &mut packed)?;
     packed.finish()?.sync_data()
 }
 
-/// The plain text of a file of the ring.
+/// Reads the uncompressed contents of a log file.
 pub(super) enum Source {
     Plain(File),
-    /// And how much of its text was read.
+    /// A gzip stream and the number of uncompressed bytes read from it.
     Packed(Box<GzDecoder<File>>, u64),
 }
 
@@ -94,8 +97,8 @@ impl Source {
         })
     }
 
-    /// `offset` is never before the end of what was read last: a packed file
-    /// has no way back.
+    /// Reads at `offset`, which must not be before the end of the previous read: a gzip stream
+    /// cannot seek backwards.
     pub(super) fn read_at(&mut self, space: &mut [u8], offset: u64) -> io::Result<usize> {
         match self {
             Self::Plain(file) => file.read_at(space, offset),

@@ -1,4 +1,4 @@
-//! The agent's half: records out of the ring.
+//! Reads and follows a container's log files. Runs in the agent.
 
 use super::format::{LINE_BYTES_MAX, decode, size};
 use super::packed::{Source, is_packed};
@@ -11,26 +11,25 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-/// Bytes read from a file at once: some hundred lines, and always a record.
+/// Bytes per read: a few hundred lines, and always enough for one record.
 const READ_BYTES: usize = 64 * 1024;
 
 /// Entries handed over between threads at once.
 const BATCH: usize = 256;
 
-/// How far back the beginning of a line of several pieces is looked for: a
-/// line that long is no line.
+/// How many bytes to search backwards for the start of a fragmented line.
 const LINE_SEARCH_BYTES: u64 = 1 << 20;
 
-/// Which records. `Default` chooses no stream at all.
+/// A filter for log records. `Default` selects neither stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Select {
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
-    /// The last so many lines; `None` is all.
+    /// The number of lines to return from the end. `None` returns all.
     pub(crate) tail: Option<u64>,
-    /// Wall nanoseconds since 1970; inclusive.
+    /// Unix time in nanoseconds, inclusive.
     pub(crate) since: Option<i64>,
-    /// Wall nanoseconds since 1970; inclusive.
+    /// Unix time in nanoseconds, inclusive.
     pub(crate) until: Option<i64>,
 }
 
@@ -47,20 +46,20 @@ impl Select {
     }
 }
 
-/// Reads a ring from old to new; blocking. At the end `next` gives `None`,
-/// and goes on when more was written.
+/// A blocking iterator over log records, oldest first. `next` returns `None` at the end of the log
+/// and resumes when more has been written.
 pub(crate) struct Reader {
     folder: PathBuf,
     select: Select,
     number: u64,
     file: Option<Source>,
-    /// Where `buffer` ends in the file, and where in it the next record is.
+    /// The file offset of the end of `buffer`. `at` is the next record's index in `buffer`.
     offset: u64,
     buffer: Vec<u8>,
     at: usize,
 }
 
-/// What is there now. `task_dir` is DATA/tasks/ID. Blocking.
+/// Returns a reader for the existing log records. `task_dir` is DATA/tasks/ID. Blocks.
 pub(crate) fn read(task_dir: &Path, select: &Select) -> Result<Reader> {
     let folder = task_dir.join(FOLDER);
     let mut reader = Reader {
@@ -97,7 +96,7 @@ impl Iterator for Reader {
 }
 
 impl Reader {
-    /// The next record of the current file, and where it begins.
+    /// Returns the next record of the current file and its offset.
     fn record(&mut self) -> Option<(Entry, u64)> {
         loop {
             let left = self.buffer.len() - self.at;
@@ -106,8 +105,8 @@ impl Reader {
                 return Some((entry, self.offset - left as u64));
             }
             if left >= size(LINE_BYTES_MAX) {
-                // More than any record has, and none: a power cut left a hole.
-                // The next one is looked for behind it.
+                // There are enough bytes for any record, but none decodes: a power failure left a
+                // hole. Scan forward for the next record.
                 self.at += 1;
             } else if !self.fill() {
                 return None;
@@ -115,7 +114,7 @@ impl Reader {
         }
     }
 
-    /// Reads more of the current file; false when there is none.
+    /// Reads more of the current file. Returns false if there is no more data.
     fn fill(&mut self) -> bool {
         if self.file.is_none() {
             self.file = Source::open(&self.folder.join(file_name(self.number))).ok();
@@ -139,13 +138,13 @@ impl Reader {
         length > 0
     }
 
-    /// Goes on to the next file, if there is one: the current one is then
-    /// complete. What is left of it is a torn record and skipped.
+    /// Advances to the next file, if one exists. The current file is then complete, so any
+    /// remainder is a torn record and is skipped.
     fn turn(&mut self) -> bool {
         let Some(next) = files(&self.folder).into_iter().find(|n| *n > self.number) else {
             return false;
         };
-        // It may have grown between the last look and the next file's birth.
+        // The file may have grown between the last read and the rotation.
         if self.fill() {
             return true;
         }
@@ -161,7 +160,7 @@ impl Reader {
         self.offset = offset;
     }
 
-    /// Moves to before the last `lines` chosen ones, from the end backwards.
+    /// Seeks to the start of the last `lines` selected lines, searching backwards from the end.
     fn rewind(&mut self, lines: u64) {
         let mut wanted = lines;
         for number in files(&self.folder).into_iter().rev() {
@@ -173,7 +172,7 @@ impl Reader {
                     continue;
                 };
                 if let Some(skipped) = lines.checked_sub(wanted) {
-                    // Where none is wanted, this has gone to the end.
+                    // If no lines are requested, this leaves the reader at the end.
                     if let Ok(start) = self.find_line(number, skipped) {
                         self.go_to(number, start);
                     }
@@ -188,8 +187,7 @@ impl Reader {
             while wanted > 0
                 && let Some((entry, start)) = before(&file, end)
             {
-                // A line's last piece counts for the line; those before it
-                // belong to it.
+                // A fragmented line is counted once, at its last fragment.
                 if self.select.takes(&entry) && !entry.partial {
                     wanted -= 1;
                     if wanted == 0 {
@@ -206,11 +204,11 @@ impl Reader {
         }
     }
 
-    /// Where the chosen line after the first `skipped` begins, read from the
-    /// front: a packed file has no way back.
+    /// Returns the offset of the selected line that follows the first `skipped` ones. Scans from
+    /// the start, because a compressed file cannot be read backwards.
     ///
     /// # Errors
-    /// How many there are, when that is not more.
+    /// Returns the number of selected lines if there are no more than `skipped`.
     fn find_line(&mut self, number: u64, skipped: u64) -> Result<u64, u64> {
         self.go_to(number, 0);
         let mut lines = 0;
@@ -230,7 +228,7 @@ impl Reader {
         Err(lines)
     }
 
-    /// Where the line begins whose last piece begins at `start`.
+    /// Returns the offset of the line whose last fragment is at `start`.
     fn line_start(&self, file: &File, start: u64, stderr: bool) -> u64 {
         let (mut at, mut line) = (start, start);
         while let Some((entry, begin)) = before(file, at) {
@@ -256,12 +254,12 @@ struct Follower {
     watch: Option<smol::Async<OwnedFd>>,
     ready: VecDeque<Entry>,
     until: Option<i64>,
-    /// The ring's folder is there and watched.
+    /// The log directory exists and has an inotify watch.
     ring_watched: bool,
 }
 
-/// What is there now and what comes, until the container's run has ended
-/// (its exit record is there) and all of it is read, or the time of `until`.
+/// Streams existing and new log records. Ends once the container has exited (its exit record
+/// exists) and all records are read, or once `until` has passed.
 pub(crate) fn follow(
     task_dir: PathBuf,
     select: Select,
@@ -297,9 +295,8 @@ impl Follower {
                 self.reader =
                     Some(crate::threads::unblock(move || read(&task_dir, &select)).await?);
             }
-            // Ended first, read second: what was written before the end is
-            // there when the end is. A container that was removed has no
-            // record of its end any more.
+            // Check for the exit before reading, so that all output written before the exit is
+            // read. A removed container no longer has an exit record.
             let ended =
                 self.task_dir.join("exit").exists() || !self.task_dir.exists() || self.is_over();
             let Some(mut reader) = self.reader.take() else {
@@ -330,7 +327,7 @@ impl Follower {
         self.until.is_some_and(|until| now() > until)
     }
 
-    /// Until something happened in the folders.
+    /// Waits for an inotify event, or for at most one second if `until` is set.
     async fn wait(&mut self) -> Result<()> {
         let Some(watch) = &self.watch else {
             return Ok(());
@@ -358,7 +355,7 @@ impl Follower {
         Ok(())
     }
 
-    /// The ring's folder may be born later than its follower.
+    /// Tries to watch the log directory, which may be created after the follower starts.
     fn watch_ring(&self) -> bool {
         let flags = inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE;
         let folder = self.task_dir.join(FOLDER);
@@ -426,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_times_and_tails_are_chosen() {
+    fn filters_by_stream_time_and_tail() {
         let ring = ring("choose");
         let mut log = writer(&ring, 1000, 2);
         for n in 0..10 {
@@ -469,11 +466,11 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_cut_as_dockers_and_tail_together() {
+    fn long_lines_are_split_as_in_docker_and_count_once_for_tail() {
         let ring = ring("long");
         let mut log = writer(&ring, 1 << 20, 2);
         let long = "x".repeat(40_000);
-        // As a pipe hands it over: pieces that do not end where lines do.
+        // As with a pipe, the chunks do not end at line boundaries.
         for piece in format!("before\n{long}\nafter\nopen")
             .as_bytes()
             .chunks(7_777)
@@ -517,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_behind_a_hole_is_read() {
+    fn reads_records_after_a_hole() {
         let ring = ring("hole");
         let mut log = writer(&ring, 1 << 20, 2);
         for n in 0..2000 {
@@ -532,7 +529,7 @@ mod tests {
         assert_eq!(seen.first().unwrap(), "line 0");
         assert_eq!(seen.last().unwrap(), "line 1999");
 
-        // The same cut has torn the last record: only that one is written over.
+        // The power failure also tore the last record. Only that one is overwritten.
         drop(log);
         let length = file.metadata().unwrap().len();
         file.set_len(length - 3).unwrap();
@@ -544,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_goes_on_when_more_was_written() {
+    fn reader_resumes_after_more_is_written() {
         let ring = ring("more");
         let mut log = writer(&ring, 200, 4);
         log.write(false, 1, b"a\n").unwrap();
@@ -558,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_a_removed_container_comes_to_an_end() {
+    fn follow_ends_when_the_container_is_removed() {
         use smol::stream::StreamExt;
         let ring = ring("removed");
         writer(&ring, 1000, 2).write(false, 1, b"a\n").unwrap();
@@ -571,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_files_are_read_like_plain_ones() {
+    fn compressed_files_read_like_plain_ones() {
         let ring = ring("packed");
         let mut log = writer(&ring, 50_000, 6);
         let mut say = |from: i64, to: i64| {
@@ -604,7 +601,7 @@ mod tests {
         let mut reader = read(&ring.0, &select(None)).unwrap();
         let mut seen: Vec<Entry> = reader.by_ref().take(5).collect();
 
-        // As a crash leaves it.
+        // Simulate a leftover from a crash.
         let staged = ring.0.join("staged");
         std::fs::write(&staged, "half").unwrap();
         let folder = ring.0.join(FOLDER);
@@ -622,7 +619,7 @@ mod tests {
             assert!(all(select) == *plain, "{select:?}");
         }
 
-        // Who reads goes on, and so does the shim.
+        // The open reader and the writer both continue.
         seen.extend(reader.by_ref());
         assert!(seen == plain[0]);
         say(100, 200);
@@ -631,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_cut_off_a_packed_file() {
+    fn writer_does_not_truncate_a_compressed_file() {
         let ring = ring("last");
         let mut log = writer(&ring, 100, 3);
         for n in 0..5 {
@@ -648,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_packed_is_told_and_stays() {
+    fn failed_compression_is_reported_and_keeps_the_file() {
         let ring = ring("unpacked");
         let mut log = writer(&ring, 100, 3);
         for n in 0..5 {
@@ -656,7 +653,7 @@ mod tests {
         }
         let staged = ring.0.join("staged");
         std::fs::write(&staged, "left by a crash").unwrap();
-        // Nothing can be made below a file.
+        // A path below a regular file cannot be created.
         assert!(!pack([ring.0.as_path()], &staged.join("below")));
         assert_eq!(lines(&ring, &select(None)), ["0", "1", "2", "3", "4"]);
         assert!(pack([], &staged));
@@ -664,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_when_nothing_is_wanted() {
+    fn zero_max_size_stores_nothing() {
         let ring = ring("none");
         let none = Options {
             max_size: 0,

@@ -1,9 +1,9 @@
-//! Lines on their way to a log server, beside the ring.
+//! Forwards log lines to a log server, in addition to the local log files.
 //!
-//! Invariant: nothing here waits. What a server does not take at once waits in
-//! a queue of bounded size; whether the container then waits too, or lines are
-//! lost, is Docker's `mode`. A server that is gone holds nobody up: what does
-//! not fit is lost until it is back.
+//! Invariant: nothing here blocks. Messages that the server does not accept immediately go into a
+//! bounded queue. Docker's `mode` option decides whether a full queue blocks the container or drops
+//! lines. An unreachable server never blocks the container: lines that do not fit are dropped until
+//! it is back.
 
 use super::connection::Connection;
 use super::message::{Form, Line, Piece};
@@ -20,37 +20,38 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Between two tries to reach a server that is gone.
+/// The interval between attempts to connect to an unreachable server.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
-/// A server that acknowledges nothing for so long is gone: milliseconds.
+/// `TCP_USER_TIMEOUT` in milliseconds. A server that acknowledges nothing for this long counts as
+/// unreachable.
 const SILENCE_MS_MAX: u32 = 10_000;
 
-/// Where lines go, and how.
+/// The destination and format of forwarded log lines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Remote {
     pub(crate) place: Place,
     pub(crate) form: Form,
-    /// Bytes that may wait for the server.
+    /// The queue limit in bytes.
     pub(crate) waiting_max: usize,
-    /// The container waits when so many do; else lines are lost.
+    /// If true, a full queue blocks the container. Otherwise lines are dropped.
     pub(crate) blocks: bool,
 }
 
-/// Where a server listens. Names are resolved before: a shim asks nobody.
+/// A log server's address. Host names are resolved beforehand, since the shim does no DNS lookups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Place {
     Stream(PathBuf),
     Datagram(PathBuf),
     Tcp(SocketAddr),
     Udp(SocketAddr),
-    /// By TCP, encrypted.
+    /// TLS over TCP.
     Tls(SocketAddr, Trust),
-    /// For [`Form::Json`], which the writer appends to itself.
+    /// A file for [`Form::Json`]. The writer appends to it directly.
     File(PathBuf),
 }
 
 impl Place {
-    /// A socket that is connected, or about to be.
+    /// Returns a non-blocking socket that is connected or still connecting.
     fn connect(&self) -> rustix::io::Result<OwnedFd> {
         let (family, kind) = match self {
             Self::Stream(_) => (AddressFamily::UNIX, SocketType::STREAM),
@@ -92,21 +93,21 @@ fn family(addr: &SocketAddr) -> AddressFamily {
 pub(super) struct Sender {
     remote: Remote,
     connection: Option<Connection>,
-    /// Of encrypted ones, read for the first.
+    /// The TLS configuration, loaded for the first TLS connection.
     config: Option<Arc<ClientConfig>>,
     /// The last connection failed, and nothing was sent since.
     is_gone: bool,
-    /// Not before then.
+    /// The earliest time for the next connection attempt.
     retry_at: Instant,
     waiting: VecDeque<Vec<u8>>,
-    /// In all of them.
+    /// The total size of `waiting`.
     bytes: usize,
-    /// Of the first one, gone already.
+    /// Bytes of the first queued message that have been sent.
     sent: usize,
-    /// Lines and pieces so far.
+    /// The number of lines and fragments so far.
     number: u64,
-    /// The long lines that go on: stdout's and stderr's; their first piece, and
-    /// how many there were.
+    /// The unfinished long line of stdout and of stderr: the sequence number of its first fragment,
+    /// and the fragment count so far.
     pieces: [Option<(u64, u32)>; 2],
 }
 
@@ -126,7 +127,7 @@ impl Sender {
         }
     }
 
-    /// Takes a line, or a piece of one.
+    /// Queues a line or fragment and tries to send it.
     pub(super) fn push(&mut self, time: i64, stderr: bool, partial: bool, data: &[u8]) {
         self.number += 1;
         let begun = &mut self.pieces[usize::from(stderr)];
@@ -155,12 +156,13 @@ impl Sender {
         }
     }
 
-    /// Whether there is a place for so many bytes more.
+    /// Returns whether `length` more bytes may be queued. In blocking mode, drops the oldest
+    /// messages if the server is unreachable.
     fn make_room(&mut self, length: usize) -> bool {
         let most = self.remote.waiting_max;
         let fits = |bytes: usize| bytes == 0 || bytes + length <= most;
         if fits(self.bytes) || self.is_waited_for() {
-            // The container is read no further, and loses nothing.
+            // Nothing is dropped: the shim stops reading output when the queue is full.
             return true;
         }
         if !self.remote.blocks {
@@ -172,7 +174,7 @@ impl Sender {
         true
     }
 
-    /// Sends what the server takes now.
+    /// Sends as much as the socket accepts without blocking.
     pub(super) fn flush(&mut self) {
         while let Some(first) = self.waiting.front() {
             let now = Instant::now();
@@ -195,7 +197,7 @@ impl Sender {
                 }
                 Err(Errno::AGAIN | Errno::INTR) => return,
                 Err(_) => {
-                    // Begun anew on the next connection.
+                    // On a stream, the next connection resends the whole message.
                     (self.connection, self.sent, self.is_gone) = (None, 0, true);
                     if !self.remote.place.is_stream() {
                         self.drop_first();
@@ -203,7 +205,7 @@ impl Sender {
                 }
             }
         }
-        // The end of what was encrypted already.
+        // Send any remaining data that is already encrypted.
         if let Some(connection) = &mut self.connection
             && connection.is_behind()
             && connection.carry().is_err()
@@ -219,12 +221,12 @@ impl Sender {
         }
     }
 
-    /// The container waits for it rather than lose a line.
+    /// Returns whether a full queue blocks the container instead of dropping lines.
     fn is_waited_for(&self) -> bool {
         self.remote.blocks && self.connection.is_some() && !self.is_gone
     }
 
-    /// The container is to wait.
+    /// Returns whether the container must block until the queue drains.
     pub(super) fn is_full(&self) -> bool {
         self.is_waited_for() && self.bytes >= self.remote.waiting_max
     }
@@ -234,14 +236,14 @@ impl Sender {
         !self.waiting.is_empty() || connection.is_some_and(Connection::is_behind)
     }
 
-    /// What is to be ready, and for what, before [`Sender::flush`] gets any further.
+    /// Returns the socket and the poll events that [`Sender::flush`] is waiting for.
     pub(super) fn blocked(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
         let connection = self.connection.as_ref().filter(|_| self.is_waiting());
         connection.map(Connection::blocked)
     }
 }
 
-/// `None` when it cannot even be tried.
+/// Starts a connection. Returns `None` if TLS setup or the connect call fails immediately.
 fn connect(place: &Place, config: &mut Option<Arc<ClientConfig>>) -> Option<Connection> {
     let tls = match place {
         Place::Tls(_, trust) => {
@@ -282,13 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_does_not_read_holds_up_who_asked_for_it() {
+    fn stalled_server_blocks_only_in_blocking_mode() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let place = Place::Tcp(server.local_addr().unwrap());
         let line = [b'x'; 10_000];
         let mut patient = sender(place.clone(), true);
         let mut hasty = sender(place, false);
-        // More than two sockets' buffers take.
+        // Write more than both socket buffers can hold.
         for _ in 0..10_000 {
             if !patient.is_full() {
                 patient.push(1, false, false, &line);
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_proves_itself_is_told_all_and_no_other_anything() {
+    fn sends_all_lines_to_a_verified_tls_server_and_none_to_others() {
         let (listener, address, files) = crate::tls::tests::listener("syslog");
         let trust = Trust {
             name: "127.0.0.1".into(),
@@ -329,7 +331,7 @@ mod tests {
                 client.read_to_end(&mut told).unwrap();
                 told
             };
-            // Who hung up at once may have tried once more.
+            // The client that disconnected immediately may have retried.
             let mut all = std::iter::repeat_with(told);
             all.find(|told| !told.is_empty()).unwrap()
         });
@@ -370,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_gone_holds_up_nobody_and_gets_the_latest() {
+    fn unreachable_server_does_not_block_and_newest_lines_are_kept() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = server.local_addr().unwrap();
         drop(server);
@@ -381,7 +383,7 @@ mod tests {
             }
             sender.push(1, false, false, &[b'0' + number % 10; 10_000]);
         }
-        // A refusal may come a moment later.
+        // The connection may be refused slightly later.
         while sender.blocked().is_some() {
             sender.flush();
         }
@@ -391,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_a_line_know_each_other() {
+    fn fragments_of_a_line_share_a_partial_id() {
         let folder = std::env::temp_dir().join(format!("skep-remote-{}", std::process::id()));
         let _ = std::fs::remove_file(&folder);
         let server = std::os::unix::net::UnixDatagram::bind(&folder).unwrap();

@@ -1,15 +1,15 @@
-//! The end of a ring's file: records are found backwards, and a record that a
-//! crash has cut in two is told from whole ones.
+//! Reads a log file backwards from its end, and distinguishes complete records from one torn by a
+//! crash.
 
 use super::Entry;
 use super::format::{TRAILER, data_length, decode, size};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// Bytes in which ends of records are looked for at a time.
+/// The chunk size in bytes when searching for the end of a record.
 const SEARCHED: u64 = 16 * 1024;
 
-/// The record that ends at `end` and where it begins.
+/// Returns the record that ends at `end`, and its start offset.
 pub(super) fn before(file: &File, end: u64) -> Option<(Entry, u64)> {
     let mut field = [0; TRAILER];
     file.read_exact_at(&mut field, end.checked_sub(TRAILER as u64)?)
@@ -21,9 +21,9 @@ pub(super) fn before(file: &File, end: u64) -> Option<(Entry, u64)> {
     decode(&bytes).map(|(entry, _)| (entry, start))
 }
 
-/// The end of the last whole record. That of the file, unless a crash or a
-/// writer at work has left part of one. It is looked for from behind: a power
-/// cut may have left a hole before it, too.
+/// Returns the end offset of the last complete record. This is the file size unless a crash or a
+/// write in progress left a partial record. Searches backwards, because a power failure may also
+/// have left a hole earlier in the file.
 pub(super) fn whole(file: &File) -> u64 {
     let mut end = file.metadata().map_or(0, |m| m.len());
     if before(file, end).is_some() {
@@ -35,7 +35,7 @@ pub(super) fn whole(file: &File) -> u64 {
         bytes.clear();
         bytes.resize((end - start) as usize, 0);
         if file.read_exact_at(&mut bytes, start).is_err() {
-            // What cannot be read has no record.
+            // Treat an unreadable range as containing no records.
             bytes.fill(0);
         }
         let mut fields = bytes.windows(TRAILER).enumerate().rev();
@@ -47,7 +47,7 @@ pub(super) fn whole(file: &File) -> u64 {
         if let Some(end) = found {
             return end;
         }
-        // Next with the fields that begin before `start` and end behind it.
+        // Overlap the chunks to find trailers that span `start`.
         end = start + TRAILER as u64 - 1;
     }
     0

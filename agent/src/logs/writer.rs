@@ -1,4 +1,4 @@
-//! The shim's half: bytes into lines, lines into the ring.
+//! Splits container output into lines and appends them to the log files. Runs in the shim.
 
 use super::format::{LINE_BYTES_MAX, encode};
 use super::json_file::JsonFile;
@@ -12,27 +12,27 @@ use std::io::Write;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
-/// Appends to the ring in a task's folder.
+/// Appends to the log files in a task's directory.
 pub(crate) struct Writer {
     folder: PathBuf,
     max_size: u64,
     max_file: u64,
-    /// `None` until there is a record: a silent container's ring costs a card
-    /// nothing.
+    /// `None` until the first record, so a container without output causes no disk writes.
     file: Option<File>,
     number: u64,
     size: u64,
-    /// Lines that have begun: stdout's and stderr's.
+    /// The unterminated lines of stdout and stderr.
     begun: [Vec<u8>; 2],
     /// Records of one call, to be written at once.
     records: Vec<u8>,
-    /// To a log server.
+    /// The sender for a log server, if one is configured.
     remote: Option<Sender>,
     json: Option<JsonFile>,
 }
 
 impl Writer {
-    /// Goes on after the last whole record; `None` when nothing is to be kept.
+    /// Opens the log to append after the last complete record. Returns `None` if output is neither
+    /// stored nor forwarded.
     pub(crate) fn open(task_dir: &Path, options: &Options) -> std::io::Result<Option<Self>> {
         let keeps_none = options.max_size == 0 || options.max_file == 0;
         if keeps_none && options.remote.is_none() {
@@ -46,7 +46,7 @@ impl Writer {
             None => None,
         };
         if file.as_ref().is_some_and(is_packed) {
-            // The one after it was lost; to this one nothing can be appended.
+            // The newer file was lost, and a compressed file cannot be appended to.
             number += 1;
             file = Some(open(&folder, number)?);
         }
@@ -81,8 +81,8 @@ impl Writer {
         }))
     }
 
-    /// Takes output as it was read, at wall time `time` (nanoseconds); writes
-    /// whole lines with one call and keeps what has not ended.
+    /// Processes output that was read at `time` (Unix time in nanoseconds). Writes all complete
+    /// lines in one call and buffers the rest.
     pub(crate) fn write(&mut self, stderr: bool, time: i64, data: &[u8]) -> std::io::Result<()> {
         let mut rest = data;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
@@ -94,7 +94,7 @@ impl Writer {
         self.flush()
     }
 
-    /// Writes the lines that have begun and will not end any more.
+    /// Writes the remaining unterminated lines when the output has ended.
     pub(crate) fn finish(&mut self, time: i64) -> std::io::Result<()> {
         for (at, begun) in std::mem::take(&mut self.begun).into_iter().enumerate() {
             if !begun.is_empty() {
@@ -143,19 +143,19 @@ impl Writer {
         }
     }
 
-    /// The container is to wait for the log server.
+    /// Returns whether the container must block until the log server catches up.
     pub(crate) fn is_full(&self) -> bool {
         self.remote.as_ref().is_some_and(Sender::is_full)
     }
-    /// Something is on its way to the log server.
+    /// Returns whether unsent data is queued for the log server.
     pub(crate) fn is_waiting(&self) -> bool {
         self.remote.as_ref().is_some_and(Sender::is_waiting)
     }
-    /// The socket that is to be ready, and for what, before it gets any further.
+    /// Returns the socket and the poll events that sending is waiting for.
     pub(crate) fn blocked(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
         self.remote.as_ref().and_then(Sender::blocked)
     }
-    /// Goes on with it.
+    /// Resumes sending to the log server.
     pub(crate) fn send(&mut self) {
         if let Some(remote) = &mut self.remote {
             remote.flush();
@@ -168,7 +168,7 @@ impl Writer {
         }
         let mut records = std::mem::take(&mut self.records);
         let written = self.append(&records);
-        // Written or lost: what a card refuses for good would fill the memory.
+        // Drop the records even on failure, or a persistent disk error would exhaust memory.
         records.clear();
         records.shrink_to(LINE_BYTES_MAX);
         self.records = records;
@@ -194,13 +194,13 @@ impl Writer {
         let written = file.write_all(records);
         self.size += records.len() as u64;
         if written.is_err() {
-            // A record cut in two (no space left) would hide all that follow.
+            // A torn record (disk full) would hide all later records.
             self.size = mend(file)?;
         }
         written
     }
 
-    /// Begins the next file and forgets the oldest.
+    /// Rotates the log: starts the next file and deletes the oldest.
     fn turn(&mut self) -> std::io::Result<()> {
         let next = self.number + 1;
         self.file = Some(open(&self.folder, next)?);
@@ -223,7 +223,7 @@ fn open(folder: &Path, number: u64) -> std::io::Result<File> {
         .open(folder.join(super::file_name(number)))
 }
 
-/// Cuts a torn record off the end; the size that is left.
+/// Truncates a torn record at the end of the file. Returns the new size.
 fn mend(file: &File) -> std::io::Result<u64> {
     let size = whole(file);
     file.set_len(size)?;
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_written_is_lost_and_not_kept_in_memory() {
+    fn unwritable_records_are_dropped_instead_of_buffered() {
         let dir = std::env::temp_dir().join(format!("skep-logs-lost-{}", std::process::id()));
         let options = Options {
             max_size: 100,
@@ -243,8 +243,7 @@ mod tests {
         };
         let mut log = Writer::open(&dir, &options).unwrap().unwrap();
         log.write(false, 1, b"first\n").unwrap();
-        // The next file of the ring can be made as little as on a card that
-        // has become read-only.
+        // Make creating the next log file fail, as on a disk that has become read-only.
         std::fs::remove_dir_all(&dir).unwrap();
         for _ in 0..100 {
             assert!(log.write(false, 2, &[b'x'; 99]).is_ok());

@@ -1,14 +1,13 @@
-//! What a node tells Prometheus: counters that the node keeps, and a page with
-//! them and with how things stand, served over HTTP to whoever asks.
+//! Prometheus metrics: the node's counters and a snapshot of its state, served over HTTP.
 //!
-//! Owns names, labels and the page's format. Docker's and Swarm's names are
-//! used where they have one (`engine_daemon_…`, `swarm_…`), so that their
-//! dashboards work; what only skep has begins with `skep_`. Invariants: a
-//! counter costs its writer one atomic operation, whether anybody asks or not;
-//! the page has no label whose values grow without bound but services' names;
-//! it tells no secret, since its reader is not asked who he is.
+//! This module defines the metric names, labels and output format. It uses Docker's and Swarm's
+//! names where they exist (`engine_daemon_…`, `swarm_…`), so that their dashboards work. Metrics
+//! specific to skep start with `skep_`. The caller supplies the [`Snapshot`].
 //!
-//! Does not know: where the figures of [`Snapshot`] come from.
+//! Invariants:
+//! - Updating a counter costs one atomic operation, whether or not it is scraped.
+//! - Service names are the only label values of unbounded cardinality.
+//! - The output contains no secrets, since the endpoint is unauthenticated.
 
 mod page;
 mod serve;
@@ -23,12 +22,12 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Shortest bucket of a step, seconds; each further one is four times as long,
-/// up to a quarter of a second, which is an engine in trouble.
+/// The smallest bucket of the engine step histogram, in seconds. Each further bucket is four times
+/// larger, up to 0.25 s, which indicates a struggling engine.
 const STEP_SECONDS_MIN: f64 = 15e-6;
 const STEP_BUCKETS: u16 = 8;
 
-/// The node's counters; clones are the same.
+/// The node's counters. Clones share the same counters.
 #[derive(Clone)]
 pub(crate) struct Metrics(Arc<Counters>);
 
@@ -61,23 +60,23 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// An API request was answered with that HTTP status.
+    /// Counts an API response with this HTTP status.
     pub(crate) fn answered(&self, code: u16) {
         self.0.requests.get_or_create(&Code { code }).inc();
     }
 
-    /// The engine took so long for one input.
+    /// Records how long the engine took to process one input.
     pub(crate) fn stepped(&self, took: Duration) {
         self.0.steps.observe(took.as_secs_f64());
     }
 
-    /// Bytes went to one of the engine's logs.
+    /// Counts bytes written to one of the engine's logs.
     pub(crate) fn wrote(&self, log: &'static str, bytes: usize) {
         let counter = self.0.written.get_or_create_owned(&Log { log });
         counter.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
-    /// What went there was made durable.
+    /// Counts one fsync of the engine's logs.
     pub(crate) fn synced(&self) {
         self.0.syncs.inc();
     }

@@ -1,4 +1,4 @@
-//! The page: counters and a snapshot in OpenMetrics' text.
+//! Renders the counters and a state snapshot in the OpenMetrics text format.
 
 use super::Metrics;
 use crate::error::{Error, Result};
@@ -10,7 +10,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 
-/// How a node stands at one moment.
+/// The node's state at the time of a scrape.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) hostname: String,
@@ -18,13 +18,13 @@ pub(crate) struct Snapshot {
     pub(crate) kernel: String,
     pub(crate) cpus: u64,
     pub(crate) memory_bytes: u64,
-    /// Docker's three: `running`, `paused`, `stopped`.
+    /// Container counts for Docker's three states: `running`, `paused`, `stopped`.
     pub(crate) containers: BTreeMap<&'static str, u64>,
     /// `None` outside of a swarm.
     pub(crate) swarm: Option<Swarm>,
 }
 
-/// This node in its swarm.
+/// This node's swarm membership.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Swarm {
     pub(crate) swarm_id: String,
@@ -33,15 +33,15 @@ pub(crate) struct Swarm {
     pub(crate) managed: Option<Managed>,
 }
 
-/// What managers know.
+/// Cluster state that is only available on managers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Managed {
     pub(crate) leads: bool,
-    /// By state.
+    /// Node counts by state.
     pub(crate) nodes: BTreeMap<&'static str, u64>,
-    /// By state.
+    /// Task counts by state.
     pub(crate) tasks: BTreeMap<&'static str, u64>,
-    /// Name → replicas wanted and running.
+    /// Desired and running replica counts by service name.
     pub(crate) services: BTreeMap<String, (u64, u64)>,
     pub(crate) networks: u64,
 }
@@ -57,7 +57,7 @@ struct Service {
 }
 
 impl Metrics {
-    /// The page of this moment.
+    /// Renders the current metrics.
     pub(super) fn page(&self, now: &Snapshot) -> Result<String> {
         let mut registry = Registry::default();
         self.register(&mut registry);
@@ -229,7 +229,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_page_has_dockers_names_and_skeps_own() {
+    fn exports_docker_and_skep_metric_names() {
         let metrics = Metrics::default();
         metrics.answered(200);
         metrics.answered(200);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_tells_nothing_of_the_swarm_and_a_name_cannot_break_out() {
+    fn worker_omits_manager_metrics_and_labels_are_escaped() {
         let metrics = Metrics::default();
         let mut now = Snapshot::default();
         assert!(

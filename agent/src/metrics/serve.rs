@@ -1,4 +1,4 @@
-//! The page's own small HTTP server: one path, no connection kept for long.
+//! A minimal HTTP server for `/metrics`, with a limited connection lifetime.
 
 use super::{Metrics, Snapshot};
 use crate::error::{Error, Result};
@@ -18,33 +18,33 @@ use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Connections at a time: a Prometheus or two, and somebody with curl.
+/// The limit on concurrent connections: enough for two Prometheus servers and manual requests.
 const CONNECTIONS_MAX: usize = 8;
-/// Bytes of a request's head.
+/// The maximum size of the request line and headers, in bytes.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// A connection's whole life: a scraper asks again on the same one for a
-/// while, and a silent client must not keep a place.
+/// The maximum lifetime of a connection. A scraper can reuse it for a while, but an idle client
+/// cannot hold a slot forever.
 const LIFE_MAX: Duration = Duration::from_secs(120);
 /// Pause after a failed accept (no descriptors left), so as not to spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// What the text is called.
+/// The `Content-Type` of the response.
 const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A bound socket, not yet served.
 pub(crate) struct Server(TcpListener);
 
 impl Server {
-    /// Binds the address that the operator named.
+    /// Binds the address given by `--metrics-addr`.
     ///
     /// # Errors
-    /// When it cannot be bound; with the flag's name.
+    /// Fails if the address cannot be bound. The message names the flag.
     pub(crate) fn bind(address: SocketAddr) -> Result<Self> {
         let place = |e: std::io::Error| Error::from(e).within(format!("--metrics-addr {address}"));
         let listener = StdListener::bind(address).map_err(place)?;
         Ok(Self(TcpListener::try_from(listener).map_err(place)?))
     }
 
-    /// Serves for ever; `gather` tells how things stand.
+    /// Serves requests forever. `gather` returns the node's current state.
     pub(crate) async fn run<F, S>(self, metrics: Metrics, gather: F)
     where
         F: Fn() -> S + Clone + Send + Sync + 'static,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_served_and_nothing_else_is() {
+    fn serves_only_the_metrics_path() {
         let server = Server::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let address = server.0.local_addr().expect("is bound");
         assert!(Server::bind(address).is_err_and(|e| e.message.contains("--metrics-addr")));
