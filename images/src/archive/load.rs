@@ -1,7 +1,6 @@
-//! What an archive's files say becomes images: OCI's `index.json`, Docker's
-//! `manifest.json`, or both. Every digest, size and count is held against
-//! every other before anything is given a name, and then all of it appears at
-//! once.
+//! Creates images from an archive's OCI `index.json`, Docker `manifest.json`, or both. All digests,
+//! sizes and counts are cross-checked before any image is tagged, and then all images are committed
+//! atomically.
 
 use crate::{
     archive::intake::{self, Contents},
@@ -28,10 +27,10 @@ use std::{
     sync::Arc,
 };
 
-/// Indexes inside indexes: real ones have two levels.
+/// Maximum nesting depth of indexes. Real images have two levels.
 const NESTING_MAX: usize = 4;
 
-/// An image that is whole in the store but not in its table yet.
+/// An image whose blobs are all stored, but which is not in the image table yet.
 struct Incoming {
     record: Record,
     names: Vec<Reference>,
@@ -58,7 +57,7 @@ pub(crate) fn load_stream(
     finish(inner, &mut lease, &contents, progress)
 }
 
-/// Makes images of what an archive's files say; all appear at once.
+/// Creates the images that the archive describes and commits them atomically.
 pub(crate) fn finish(
     inner: &Arc<Inner>,
     lease: &mut Lease,
@@ -73,7 +72,7 @@ pub(crate) fn finish(
         ));
     }
     for one in &incoming {
-        // The one this node would run; the others wait until they are asked for.
+        // Unpack only the variant that this node would run. The others are unpacked on demand.
         if let Some(variant) = crate::store::choose(&one.record, None) {
             unpack_variant(inner, lease, variant, progress)?;
         }
@@ -87,10 +86,11 @@ pub(crate) fn finish(
     })
 }
 
-/// Puts one image into the table under its names.
+/// Adds one image and its tags to the image table.
 fn enter(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, one: &Incoming) -> Vec<Loaded> {
     let target = one.record.target.digest;
-    // Another one's somebody may be unpacking now: it has not reached the disk.
+    // Record only this variant's layers. Another thread may be unpacking those of a different
+    // variant, and they are not synced to disk yet.
     if let Some(variant) = crate::store::choose(&one.record, None) {
         note_layers(table, unpacked, &variant.chain);
     }
@@ -103,7 +103,7 @@ fn enter(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, one: &Incoming) ->
     for variant in &one.record.variants {
         let is_same = |known: &&mut Variant| known.told() == variant.told();
         match record.variants.iter_mut().find(is_same) {
-            // Perhaps its layers have come as they were packed, too.
+            // Replace it, because this archive may also contain the original compressed layers.
             Some(known) => known.clone_from(variant),
             None => record.variants.push(variant.clone()),
         }
@@ -148,7 +148,7 @@ pub(crate) fn unpack_variant(
             variant.manifest
         )));
     };
-    // Else what is here already could go to make room for the rest.
+    // Pin the existing layers, or GC could evict them to free space for the rest.
     lease.pin(variant.id);
     for chain in &variant.chain {
         lease.pin(*chain);
@@ -178,7 +178,7 @@ pub(crate) fn unpack_variant(
     Ok(())
 }
 
-/// `index.json`: each entry is an image, or an index of its variants.
+/// Reads `index.json`, where each entry is an image manifest or an index of variants.
 fn read_layout(inner: &Inner, lease: &mut Lease, contents: &Contents) -> Result<Vec<Incoming>> {
     let Some(index) = contents.find("index.json") else {
         return Ok(Vec::new());
@@ -206,8 +206,8 @@ fn read_layout(inner: &Inner, lease: &mut Lease, contents: &Contents) -> Result<
     Ok(incoming)
 }
 
-/// The name an index entry is annotated with. OCI's own annotation may be a
-/// bare tag: then only a folder's name can say of what.
+/// Returns the image name from an index entry's annotations. The OCI annotation may be a bare tag,
+/// in which case `base` (the layout directory's name) supplies the repository.
 pub(crate) fn name_of(descriptor: &Descriptor, base: Option<&str>) -> Result<Option<Reference>> {
     let annotation = |key| descriptor.annotations.get(key).map(String::as_str);
     let text = match (
@@ -234,8 +234,8 @@ fn named(text: &str) -> Result<Reference> {
     .tagged())
 }
 
-/// `manifest.json`: names for what the layout brought, or, without one, images
-/// whose manifests are still to be written.
+/// Reads `manifest.json`. Adds its tags to the images found in the OCI layout, and generates
+/// manifests for images that the layout does not have.
 fn read_saved(
     inner: &Inner,
     lease: &mut Lease,
@@ -285,8 +285,8 @@ fn read_saved(
     Ok(())
 }
 
-/// The manifest that an old archive does not have. The same archive gives the
-/// same bytes on every node, so their digests can be compared.
+/// Generates the manifest that a legacy archive lacks. The output is deterministic, so manifest
+/// digests can be compared between nodes.
 fn write_manifest(
     inner: &Inner,
     lease: &mut Lease,
@@ -338,8 +338,8 @@ pub(crate) fn layer_type(compression: Compression) -> &'static str {
     }
 }
 
-/// Follows a target to all it needs. Variants that are not wholly here are
-/// left out, unless it is the very one this node wants.
+/// Collects all blobs that `target` references. Incomplete variants are skipped, but it is an error
+/// if the best match for this node is incomplete.
 pub(super) fn gather(inner: &Inner, lease: &mut Lease, target: &Descriptor) -> Result<Record> {
     let mut walk = Walk {
         blobs: &inner.blobs,
@@ -390,14 +390,14 @@ struct Walk<'a> {
     lease: &'a mut Lease,
     variants: Vec<Variant>,
     needed: BTreeSet<Digest>,
-    /// Variants that cannot be used: the platform if its manifest is here.
+    /// Unusable variants, each with its platform if its manifest is present.
     missing: Vec<(Option<Platform>, Error)>,
     visited: usize,
 }
 
 impl Walk<'_> {
-    /// Takes in a manifest or index; gives its media type, found out where
-    /// the document does not say it.
+    /// Processes a manifest or index. Returns its media type, which is inferred if the document
+    /// omits it.
     fn visit(&mut self, link: &Descriptor, depth: usize) -> Result<String> {
         self.visited += 1;
         if depth > NESTING_MAX || self.visited > INDEX_ENTRIES_MAX {
@@ -432,7 +432,7 @@ impl Walk<'_> {
         }
     }
 
-    /// One variant: all of it is here and agrees, or it is missing.
+    /// Validates one variant and records it as either complete or missing.
     fn take(&mut self, link: &Descriptor, manifest: &Manifest) -> Result<()> {
         if let Err(e) = self.check(&manifest.config) {
             self.missing.push((link.platform.clone(), e));
@@ -483,17 +483,18 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// What was in a layer, if that is here by itself.
+    /// Returns a descriptor of the uncompressed layer, if it is stored as a blob of its own.
     fn content(&mut self, diff_id: Digest) -> Option<Descriptor> {
         self.lease.pin(diff_id);
         let size = self.blobs.size(&diff_id)?;
         Some(Descriptor::new(OCI_LAYER, diff_id, size))
     }
 
-    /// A manifest that says the layers as they are here; the image's id stays.
+    /// Writes a manifest that lists the layers as they are stored locally. The image ID does not
+    /// change.
     fn write_own(&mut self, config: &Descriptor, mut layers: Vec<Descriptor>) -> Result<Digest> {
         for layer in &mut layers {
-            // Docker's types are none of this kind of manifest's.
+            // Docker media types are not valid in an OCI manifest.
             layer.media_type = layer_type(self.blobs.compression(&layer.digest)?).into();
         }
         let manifest = Manifest {
@@ -505,7 +506,7 @@ impl Walk<'_> {
         write_document(self.lease, &manifest).map(|link| link.digest)
     }
 
-    /// Provenance goes out again as it came in, if it is here.
+    /// Keeps an attestation if all its blobs are present, so that it is exported unchanged.
     fn keep_attestation(&mut self, link: &Descriptor) {
         if self.check(link).is_err() {
             return;
@@ -524,8 +525,8 @@ impl Walk<'_> {
         }
     }
 
-    /// The blob is here and as long as its descriptor says. Pinned first, so
-    /// that it stays.
+    /// Checks that the blob exists and has the size in its descriptor. Pins it first, so that GC
+    /// cannot remove it afterwards.
     fn check(&mut self, link: &Descriptor) -> Result<()> {
         self.lease.pin(link.digest);
         let name = Blobs::name(&link.digest);

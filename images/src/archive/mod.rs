@@ -1,7 +1,6 @@
-//! Whole archives in and out. Reading one has two halves: `intake` stores
-//! every file of it as a blob while it streams by, whatever the order, and
-//! `load` then reads what the files say and makes images of them. What is kept
-//! is the store's; it knows nothing of archives.
+//! Loads and saves image archives. Loading has two phases: `intake` streams every file into the
+//! blob store, in any order, and `load` then parses the metadata and creates the images. The store
+//! itself is independent of archive formats.
 
 mod folder;
 mod import;
@@ -23,8 +22,8 @@ use std::io::{Read, Write};
 use std::path::PathBuf;
 
 impl Store {
-    /// Reads an archive: `docker save`'s, old or new, or an OCI layout's,
-    /// plain or compressed. Either all its images are here afterwards or none.
+    /// Loads a `docker save` archive (legacy or current) or an OCI layout archive, optionally
+    /// compressed. Either all of its images are added or none.
     pub fn load(
         &self,
         mut from: impl Read,
@@ -33,9 +32,8 @@ impl Store {
         load::load_stream(&self.inner, &mut from, progress)
     }
 
-    /// Writes the named images as one archive that `docker load` accepts: an
-    /// OCI layout with Docker's `manifest.json`. All variants that are here,
-    /// or the one for `platform`.
+    /// Writes the named images as one archive that `docker load` accepts: an OCI layout plus
+    /// Docker's `manifest.json`. Includes all local variants, or only the one for `platform`.
     pub fn save(
         &self,
         names: &[String],
@@ -45,13 +43,13 @@ impl Store {
         save::save(self, &self.inner, names, platform, &mut to)
     }
 
-    /// Makes an image of one layer from a root file system's tar.
+    /// Creates a single-layer image from a tar of a root file system.
     pub fn import(&self, mut from: impl Read, options: &ImportOptions) -> Result<Digest> {
         import::import(&self.inner, &mut from, options)
     }
 
-    /// Makes an image of another one, named by its id, and one more layer: what a
-    /// container changed. `config` is what the container was like.
+    /// Creates an image from the base image with ID `below` and one more layer that holds a
+    /// container's changes. `config` is the container's configuration.
     pub fn commit(
         &self,
         mut from: impl Read,
@@ -62,9 +60,9 @@ impl Store {
         import::commit(&self.inner, &mut from, below, config, options)
     }
 
-    /// The folders of the image's layers, bottom first, ready as overlayfs
-    /// lower folders; unpacks what is not there yet. Also for an image that
-    /// was removed by force while a container uses it.
+    /// Returns the image's layer directories, bottom first, for use as overlayfs lower directories.
+    /// Unpacks missing layers. Also works for an image that was force-removed while a container
+    /// uses it.
     pub fn layers(&self, id: &Digest) -> Result<Vec<PathBuf>> {
         let (record, variant) = find_id(&lock(&self.inner.state).table, id)
             .ok_or_else(|| Error::not_found(format!("No such image: {id}")))?;

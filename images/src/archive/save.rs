@@ -1,5 +1,5 @@
-//! Images out: one tar that is an OCI layout, byte for byte what came in, and
-//! has Docker's `manifest.json` beside it for loaders that know only that.
+//! Exports images as one tar: an OCI layout whose blobs are byte-identical to those imported, plus
+//! Docker's `manifest.json` for loaders that support only that.
 
 use crate::{
     compression::{Compression, Decoder},
@@ -20,7 +20,7 @@ use std::{
 };
 use tar::{Builder, EntryType, Header};
 
-/// Of files nobody should change in place.
+/// Mode of the regular files in the archive.
 const FILE_MODE: u32 = 0o644;
 const FOLDER_MODE: u32 = 0o755;
 
@@ -32,14 +32,14 @@ struct Saved {
     layers: Vec<String>,
 }
 
-/// What goes into one archive.
+/// The contents of one archive.
 #[derive(Default)]
 struct Plan {
     index: Vec<Descriptor>,
     saved: BTreeMap<Digest, Saved>,
     blobs: BTreeSet<Digest>,
-    /// Diff id → zstd blob, written unpacked as well: dockerd before 23 reads
-    /// no zstd.
+    /// Maps diff IDs to zstd blobs. These layers are also written uncompressed, because dockerd
+    /// before version 23 cannot read zstd.
     unpacked: BTreeMap<Digest, Digest>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn save(
     platform: Option<&Platform>,
     to: &mut dyn Write,
 ) -> Result<()> {
-    // Keeps the blobs while a slow reader takes its time.
+    // The lease protects the blobs from GC, however slowly the client reads.
     let mut lease = Lease::new(inner);
     let mut plan = Plan::default();
     for name in names {
@@ -71,7 +71,8 @@ pub(crate) fn save(
             size,
             &mut bytes,
         )?;
-        // An archive that is cut off is seen to be none; a wrong one may not be.
+        // Abort on a digest mismatch: a truncated archive is obviously invalid, but a corrupt one
+        // may go unnoticed.
         Blobs::vouch(digest, bytes.finish().0)?;
     }
     for (diff_id, blob) in plan
@@ -79,7 +80,7 @@ pub(crate) fn save(
         .iter()
         .filter(|(id, _)| !plan.blobs.contains(id))
     {
-        // Twice through the decoder: a tar wants the size first.
+        // Decompress twice, because the tar header needs the size first.
         let size = io::copy(
             &mut Decoder::new(inner.blobs.reader(blob)?, inner.limits)?,
             &mut io::sink(),
@@ -128,9 +129,10 @@ impl Plan {
                 .cloned();
             let record =
                 record.ok_or_else(|| Error::not_found(format!("No such image: {name}")))?;
-            // Nobody could read one whose names lead to layers that are not in it.
+            // Export only the local manifest if the original one refers to layers that the archive
+            // would lack. Such an archive could not be loaded.
             let is_alone = platform.is_some() || image.kept != image.manifest;
-            // What cannot be pinned any more is gone, and reading it will say so.
+            // A blob that was deleted before it is pinned causes an error when it is read.
             let blobs: BTreeSet<Digest> = match is_alone {
                 false => record.blobs.clone(),
                 true => parts(inner, &image)?,
@@ -152,7 +154,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Entries of `index.json`: one a name, one without for an unnamed image.
+    /// Adds `index.json` entries: one per name, or a single unnamed entry for an untagged image.
     fn list(&mut self, target: &Descriptor, names: &[Reference]) {
         let mut add = |descriptor: Descriptor| {
             if !self.index.contains(&descriptor) {
@@ -175,7 +177,7 @@ impl Plan {
         }
     }
 
-    /// The entry of `manifest.json`: the one variant that Docker would run.
+    /// Adds the `manifest.json` entry for the variant that Docker would run.
     fn list_for_docker(&mut self, inner: &Inner, image: &Image, names: &[Reference]) -> Result<()> {
         let Document::Manifest(manifest) = Document::parse(&inner.blobs.document(&image.kept)?)?
         else {
@@ -204,8 +206,8 @@ impl Plan {
     }
 }
 
-/// The images an argument means, with the names it asks for: an id has none,
-/// a repository without a tag means all its tags.
+/// Resolves an argument to images and the names to save with them. An ID has no names, and a
+/// repository without a tag selects all its tags.
 fn named(
     store: &Store,
     inner: &Inner,
@@ -244,7 +246,7 @@ fn named(
     each.collect()
 }
 
-/// The blobs of one variant alone.
+/// Returns the blobs of a single variant.
 pub(crate) fn parts(inner: &Inner, image: &Image) -> Result<BTreeSet<Digest>> {
     let mut parts = BTreeSet::from([image.kept, image.id]);
     match Document::parse(&inner.blobs.document(&image.kept)?)? {
@@ -286,7 +288,7 @@ fn append(
     });
     header.set_uid(0);
     header.set_gid(0);
-    // Of no meaning, and the same bytes each time.
+    // A fixed mtime makes the archive reproducible.
     header.set_mtime(0);
     Ok(tar.append_data(&mut header, path, body)?)
 }

@@ -1,5 +1,5 @@
-//! Makes a bundle: finds out which images for which platforms, then writes them
-//! in one pass. The same input gives the same bytes, but for a signature's time.
+//! Creates a bundle: resolves the images and platforms, then writes them in one pass. The output is
+//! deterministic, except for the signature's timestamp.
 
 use super::{
     BASE_ANNOTATION, BASE_LAYERS_ANNOTATION, BASE_PACKED_ANNOTATION, BLOB_FOLDER, Bundle,
@@ -28,33 +28,32 @@ use std::{
     path::Path,
 };
 
-/// What a bundle is to be made of.
+/// The inputs and options for creating a bundle.
 pub struct Recipe<'a> {
-    /// The stack's file, as it is to be deployed.
+    /// The stack file to deploy.
     pub stack: &'a [u8],
-    /// What belongs to it and is sealed already.
+    /// The stack's secrets, already encrypted.
     pub secrets: Option<&'a [u8]>,
-    /// Names as the stack's services say them.
+    /// Image names as written in the stack's services.
     pub images: &'a [String],
-    /// Which variants; all there are, if none is named.
+    /// The platforms to include. Empty means all available platforms.
     pub platforms: &'a [Platform],
-    /// Who is asked for images, in this order.
+    /// The image sources, queried in this order.
     pub sources: &'a [Box<dyn Source + 'a>],
-    /// A bundle that whoever gets this one has got.
+    /// An earlier bundle that the recipient already has.
     pub base: Option<&'a Bundle>,
-    /// A name for a file that is there for a moment: a difference is written before
-    /// its size is known.
+    /// Path for a temporary file. A layer delta is written there first, because its size is not
+    /// known in advance.
     pub spool: &'a Path,
-    /// Images get plain layers, which take less on nodes' cards. A base that was made
-    /// so implies it.
+    /// Stores layers uncompressed, which uses less disk space on nodes. Implied if the base bundle
+    /// was created with this option.
     pub is_uncompressed: bool,
     pub key: Option<&'a SecretKey>,
-    /// Signed with it: one line.
+    /// A one-line comment that the signature covers.
     pub comment: &'a str,
 }
 
-/// Writes a bundle; gives its bytes. `progress` hears of bytes of layers: those
-/// written, and those there are to write.
+/// Writes a bundle to `to`. `progress` receives the layer bytes written so far and the total.
 pub fn create(
     recipe: &Recipe<'_>,
     to: &mut dyn Write,
@@ -82,10 +81,10 @@ pub fn create(
     plan.write(to, progress)
 }
 
-/// What one source has under a name.
+/// The image that one source has under a given name.
 struct Offer {
     target: Descriptor,
-    /// Documents that lead from the target to the variants.
+    /// The indexes between the target and its variants.
     indexes: Vec<Vec<u8>>,
     variants: Vec<Variant>,
 }
@@ -93,12 +92,12 @@ struct Offer {
 struct Plan<'a> {
     recipe: &'a Recipe<'a>,
     index: Vec<Descriptor>,
-    /// In the order in which one speaks of the next.
+    /// Ordered so that each document precedes those that it references.
     documents: Vec<(Digest, Vec<u8>)>,
     layers: Vec<Layer>,
     known: BTreeSet<Digest>,
     is_uncompressed: bool,
-    /// Bytes of layers that the base brought, and of plain ones that were read.
+    /// Sizes in bytes of the base bundle's layers and of the uncompressed layers read so far.
     sizes: BTreeMap<Digest, u64>,
 }
 
@@ -140,8 +139,8 @@ impl<'a> Plan<'a> {
         };
         let target = match chosen {
             _ if !plain.is_empty() => self.take(&plain.iter().collect::<Vec<_>>())?,
-            // The image as it is known elsewhere, if nothing of it is left out;
-            // and always where the stack names it by its digest.
+            // Keep the original target, and thus its digest, if no variant is omitted or if the
+            // stack refers to the image by digest.
             Chosen::Whole(offer) => self.take_whole(offer),
             Chosen::Some(_) if name.digest.is_some() => match offers.first() {
                 Some(offer) => self.take_whole(offer),
@@ -153,7 +152,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Whether nobody has some layer any more as it was packed.
+    /// Returns true if the original blob of some layer is in neither the base bundle nor a source.
     fn lacks_any(&self, chosen: &Chosen<'_>) -> Result<bool> {
         let known = self.recipe.base.map(Bundle::brings).unwrap_or_default();
         for layer in chosen.variants().into_iter().flat_map(|one| &one.layers) {
@@ -164,11 +163,12 @@ impl<'a> Plan<'a> {
         Ok(false)
     }
 
-    /// The chosen variants with plain layers; none, if they stay as they are.
+    /// Returns the chosen variants with uncompressed layers, or an empty list if they need no
+    /// conversion.
     fn uncompressed(&mut self, chosen: &Chosen<'_>) -> Result<Vec<Variant>> {
         let variants = chosen.variants();
-        // There is nothing to gain, and a service would be updated to another
-        // digest of what it runs.
+        // The base has all the layers. Converting would save nothing, and would update the service
+        // to a new digest of the same image.
         let base = self.recipe.base.map(Bundle::brings).unwrap_or_default();
         let mut layers = variants.iter().flat_map(|one| &one.layers);
         if layers.all(|layer| base.contains(&layer.link.digest)) {
@@ -193,13 +193,13 @@ impl<'a> Plan<'a> {
         }
         offer.variants.iter().for_each(|one| self.variant(one));
         match offer.variants.as_slice() {
-            // With the type and the platform that its source may not say.
+            // This descriptor includes the media type and platform, which the source may omit.
             [one] if offer.indexes.is_empty() => one.manifest.clone(),
             _ => offer.target.clone(),
         }
     }
 
-    /// Some variants, under an index of their own if they are several.
+    /// Adds the given variants, under a new index if there are several.
     fn take(&mut self, variants: &[&Variant]) -> Result<Descriptor> {
         if let [one] = variants {
             self.variant(one);
@@ -254,7 +254,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Of layers that have much of what the base brought, by their contents' digests.
+    /// Computes deltas for the layers that share much of their content with the base bundle. The
+    /// result is keyed by diff ID.
     fn differences(&self) -> Result<BTreeMap<Digest, Difference>> {
         let mut differences = BTreeMap::new();
         let Some(base) = self.recipe.base.filter(|_| !self.layers.is_empty()) else {
@@ -325,9 +326,9 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// What whoever gets the bundle has of layers that are not in it any more. A base that
-/// has a base itself lacks some, or tells only what was new in them: these are read
-/// where the images are, if that still has them.
+/// Builds the chunk index of the layers that the recipient has but that the new images no longer
+/// use. A base that has a base of its own omits some layers or holds only their deltas. Those
+/// layers are read from the image sources, if still available.
 fn pieces(base: &Bundle, recipe: &Recipe<'_>, known: &BTreeSet<Digest>) -> Result<Pieces> {
     let mut pieces = Pieces::default();
     let mut elsewhere = base.contents();
@@ -338,7 +339,7 @@ fn pieces(base: &Bundle, recipe: &Recipe<'_>, known: &BTreeSet<Digest>) -> Resul
     }
     elsewhere.retain(|digest, _| !known.contains(digest));
     for (digest, content) in elsewhere {
-        // A node has only the content of what came as a difference.
+        // For a layer that arrived as a delta, a node has only the uncompressed content.
         let mut blobs = vec![content, digest];
         blobs.dedup();
         let tries = blobs.iter().flat_map(|blob| {
@@ -352,7 +353,7 @@ fn pieces(base: &Bundle, recipe: &Recipe<'_>, known: &BTreeSet<Digest>) -> Resul
     Ok(pieces)
 }
 
-/// What a source has of a target, followed to its layers.
+/// Resolves `target` in one source, down to the layers of each available variant.
 fn offer(source: &dyn Source, number: usize, target: Descriptor) -> Result<Offer> {
     let mut offer = Offer {
         target: target.clone(),
@@ -366,7 +367,7 @@ fn offer(source: &dyn Source, number: usize, target: Descriptor) -> Result<Offer
         if visited > INDEX_ENTRIES_MAX {
             return Err(Error::invalid("its index nests too deep or is too long"));
         }
-        // Not every platform of an index is everywhere.
+        // A source may lack some platforms of an index.
         let Some(text) = source.open(&link.digest)? else {
             continue;
         };
@@ -375,7 +376,7 @@ fn offer(source: &dyn Source, number: usize, target: Descriptor) -> Result<Offer
             Document::Index(index) => {
                 offer.indexes.push(text);
                 let images = index.manifests.into_iter().filter(Descriptor::is_image);
-                // The last is taken first.
+                // `ahead` is a stack, so push in reverse order.
                 let images: Vec<Descriptor> = images.collect();
                 ahead.extend(images.into_iter().rev());
             }
@@ -425,7 +426,7 @@ impl<'a> Chosen<'a> {
     }
 }
 
-/// The variants that are wanted; of two for one platform the first.
+/// Selects the variants for `platforms`. If two have the same platform, the first wins.
 fn choose<'a>(offers: &'a [Offer], platforms: &[Platform]) -> Result<Chosen<'a>> {
     let all: Vec<&Variant> = offers.iter().flat_map(|offer| &offer.variants).collect();
     let mut chosen: Vec<&Variant> = Vec::new();
@@ -475,8 +476,7 @@ fn checked(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
     }
 }
 
-/// Writes a layer as it comes, or what is new in it, and holds it against its
-/// digest.
+/// Writes a layer, either as a delta or in full, and verifies its digest.
 fn copy(
     tar: &mut tar::Builder<&mut dyn Write>,
     layer: &Layer,
@@ -503,7 +503,7 @@ fn copy(
     }
 }
 
-/// A layer's difference in a file without a name, and its bytes.
+/// Writes a layer's delta to an unlinked temporary file. Returns the file and its size in bytes.
 fn spool(difference: &Difference, layer: &Layer, recipe: &Recipe<'_>) -> Result<(File, u64)> {
     let spool = File::create_new(recipe.spool);
     let spool = spool.and_then(|file| fs::remove_file(recipe.spool).map(|()| file));
@@ -518,7 +518,7 @@ fn append(tar: &mut tar::Builder<&mut dyn Write>, path: &str, content: &[u8]) ->
     Ok(tar.append_data(&mut header(content.len() as u64), path, content)?)
 }
 
-/// Of a file that is the same each time.
+/// Returns a tar header with fixed metadata, so that the output is reproducible.
 pub(super) fn header(size: u64) -> tar::Header {
     let mut header = tar::Header::new_ustar();
     header.set_size(size);

@@ -1,17 +1,16 @@
-//! A layer as what is new in it, beside pieces of layers that whoever gets it
-//! has. Pieces end where their content says so, and are thus found again behind
-//! something that was put in or taken out. All of it is about layers' contents, the
-//! plain tars: a compressed one differs from its first change to its end.
+//! Layer deltas: encodes a layer as new data plus references to chunks of layers that the
+//! recipient already has. Chunk boundaries are content-defined, so chunks still match after
+//! an insertion or deletion. Deltas are computed on uncompressed tars, because compressed
+//! streams differ from the first change to the end.
 //!
 //! ```text
-//! in gzip:
-//! u16 how many layers, 32 bytes the digest of each; then steps until the end:
-//! 0  u32 length, bytes                   what is new
-//! 1  u16 layer, u64 offset, u32 length   what is known
+//! gzip-compressed:
+//! u16 layer count, a 32-byte digest per layer; then steps until the end:
+//! 0  u32 length, bytes                   new data
+//! 1  u16 layer, u64 offset, u32 length   copy from a known layer
 //! ```
 //!
-//! Numbers are big-endian. Whether it comes out right is not known here: the
-//! layer has a digest.
+//! Numbers are big-endian. The caller must verify the rebuilt layer against its digest.
 
 use crate::{
     compression::Decoder,
@@ -27,16 +26,16 @@ use std::{
     io::{self, Read, Write},
 };
 
-/// Layers that one difference refers to: each is up to three open files.
+/// Maximum number of layers that one delta refers to. Each needs up to three open files.
 const LAYERS_MAX: usize = 128;
 const NEW: u8 = 0;
 const KNOWN: u8 = 1;
 
-/// Where pieces of some layers are.
+/// An index of the chunks of a set of layers.
 #[derive(Default)]
 pub(super) struct Pieces {
     layers: Vec<Digest>,
-    /// A piece's digest → its layer and offset.
+    /// Maps a chunk's digest to its layer number and byte offset.
     places: HashMap<Digest, (u16, u64)>,
 }
 
@@ -46,11 +45,11 @@ enum Step {
     Known { layer: u16, at: u64, length: u32 },
 }
 
-/// How a layer is made of others.
+/// A delta: the steps that rebuild a layer from other layers and new data.
 pub(super) struct Difference {
-    /// Bytes of the layer.
+    /// Uncompressed size of the layer in bytes.
     pub(super) size: u64,
-    /// Those that the steps refer to.
+    /// The layers that the steps refer to.
     layers: Vec<Digest>,
     steps: Vec<Step>,
 }
@@ -60,7 +59,7 @@ impl Pieces {
         self.places.is_empty()
     }
 
-    /// Adds a layer; one too many is left out.
+    /// Indexes a layer's chunks. Layers beyond `LAYERS_MAX` are ignored.
     pub(super) fn add(&mut self, digest: Digest, layer: impl Read) -> Result<()> {
         let Some(number) = u16::try_from(self.layers.len())
             .ok()
@@ -77,8 +76,8 @@ impl Pieces {
         Ok(())
     }
 
-    /// Compares a layer with those that are known, and its content with its
-    /// digest.
+    /// Computes the delta of `layer` against the indexed layers, and verifies its content against
+    /// `digest`.
     pub(super) fn compare(&self, digest: &Digest, layer: impl Read) -> Result<Difference> {
         let mut bytes = HashingReader::new(layer);
         let mut steps: Vec<Step> = Vec::new();
@@ -110,7 +109,7 @@ impl Pieces {
 }
 
 impl Step {
-    /// Both steps as one, if they follow each other.
+    /// Merges two steps into one if they are contiguous.
     fn join(self, next: Self) -> Option<Self> {
         match (self, next) {
             (Self::New { length }, Self::New { length: more }) => {
@@ -147,7 +146,7 @@ impl Step {
 }
 
 impl Difference {
-    /// Names only the layers that are used, and numbers them anew.
+    /// Keeps only the layers that the steps use, and renumbers them.
     fn new(size: u64, layers: &[Digest], mut steps: Vec<Step>) -> Self {
         let mut used: Vec<u16> = Vec::new();
         for step in &mut steps {
@@ -170,8 +169,9 @@ impl Difference {
         }
     }
 
-    /// Whether a quarter of the layer is known, at least. Else it goes whole: so it is
-    /// taken up again where it was cut off, and needs no other.
+    /// Returns true if at least a quarter of the layer can be copied from known layers. Otherwise
+    /// the full layer is better, because its transfer can be resumed and it depends on no other
+    /// layer.
     pub(super) fn is_worth_it(&self) -> bool {
         let known = self.steps.iter().map(|step| match step {
             Step::New { .. } => 0,
@@ -180,7 +180,7 @@ impl Difference {
         known.sum::<u64>() >= self.size.div_ceil(4)
     }
 
-    /// Writes it, given the layer once more.
+    /// Writes the delta, reading the new data from `layer` in a second pass.
     pub(super) fn write(&self, mut layer: impl Read, to: impl Write) -> io::Result<()> {
         let mut to = GzEncoder::new(to, Compression::default());
         let count = u16::try_from(self.layers.len()).unwrap_or(u16::MAX);
@@ -203,17 +203,17 @@ impl Difference {
     }
 }
 
-/// A layer that is made again of a difference, as it is read.
+/// A reader that rebuilds a layer from a delta.
 pub(super) struct Rebuilt<'a> {
     from: Decoder<&'a mut dyn Read>,
     layers: Vec<Blob>,
     step: Step,
-    /// Bytes that may still come: the layer's.
+    /// Remaining bytes of the layer's declared size.
     rest: u64,
 }
 
 impl<'a> Rebuilt<'a> {
-    /// `open` finds the layers that are known.
+    /// Reads the delta's header and calls `open` for each layer that it refers to.
     pub(super) fn new(
         from: &'a mut dyn Read,
         size: u64,
@@ -239,7 +239,7 @@ impl<'a> Rebuilt<'a> {
         })
     }
 
-    /// The next step that has bytes; none at the end.
+    /// Advances to the next non-empty step. Returns false at the end.
     fn advance(&mut self) -> io::Result<bool> {
         while self.step.length() == 0 {
             let mut kind = [0];
@@ -288,7 +288,7 @@ impl Read for Rebuilt<'_> {
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        // A few bytes can ask for very many.
+        // Limit the output, because a tiny delta can expand to a huge size.
         self.rest = self
             .rest
             .checked_sub(count as u64)
@@ -319,7 +319,7 @@ fn wrong(what: &str) -> io::Error {
 mod tests {
     use super::*;
 
-    /// What comes out of a difference to one layer, `known`, of 10 bytes at most.
+    /// Applies a delta against a single layer that contains `known`. The output limit is 10 bytes.
     fn rebuilt(steps: &[&[u8]]) -> Result<Vec<u8>> {
         let mut bytes = [&1_u16.to_be_bytes()[..], Digest::of(b"known").bytes()].concat();
         steps.iter().for_each(|step| bytes.extend(*step));
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_followed_and_the_wrong_ones_refused() {
+    fn applies_valid_delta_steps_and_rejects_invalid_ones() {
         let known = |layer, at, length| Step::Known { layer, at, length }.head();
         let new = Step::New { length: 2 }.head();
         let sound = rebuilt(&[&known(0, 1, 3), &new, b"ab", &known(0, 0, 5)]);

@@ -1,5 +1,5 @@
-//! A bundle's file, for whoever has it: what is in it, whether it is sound, and
-//! as much of it as somebody else still needs.
+//! Reads a bundle file: lists its contents, verifies it, and streams the parts that a recipient
+//! still needs.
 
 use super::{
     PublicKey, REST_FOLDER, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION,
@@ -25,41 +25,41 @@ use std::{
     sync::Arc,
 };
 
-/// Bytes that a tar counts in.
+/// The tar block size.
 const BLOCK_BYTES: u64 = 512;
 
-/// A bundle whose documents were read.
+/// An open bundle file whose metadata has been parsed.
 pub struct Bundle {
     file: Arc<File>,
     reading: Reading,
-    /// Every file of it, in order.
+    /// All tar entries, in order.
     entries: Vec<Entry>,
 }
 
 struct Entry {
-    /// A layer's digest, and whether it is here rather than its difference.
+    /// The layer's digest, and whether the entry is the full layer (true) or a delta.
     layer: Option<(Digest, bool)>,
-    /// Where its header begins, and where the next one's does.
+    /// Byte offsets of this entry's header and of the next entry's header.
     from: u64,
     to: u64,
-    /// Where its bytes begin, and how many.
+    /// Offset and length of the entry's data, in bytes.
     body: (u64, u64),
 }
 
 /// One image of a bundle, for one platform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// As people write it; `None`: it is known by its digest only.
+    /// The familiar name, or `None` if the image is referenced only by digest.
     pub name: Option<String>,
     pub platform: Platform,
-    /// The image's id.
     pub id: Digest,
-    /// Its layers, bottom first: digest and bytes.
+    /// Digest and size in bytes of each layer, bottom first.
     pub layers: Vec<(Digest, u64)>,
 }
 
 impl Bundle {
-    /// Reads all but the layers. With `keys`, one of them must have signed it.
+    /// Opens a bundle and reads everything except the layers. If `keys` is not empty, one of them
+    /// must have signed the bundle.
     pub fn open(path: &Path, keys: &[PublicKey]) -> Result<Self> {
         let within = |e: Error| e.within(path.display());
         let file = File::open(path).map_err(|e| within(e.into()))?;
@@ -82,7 +82,8 @@ impl Bundle {
         for entry in tar
             .entries_with_seek()
             .map_err(|e| header_error(&e, &last))?
-            // Else long names and PAX records are read whole, however long.
+            // Without raw mode, long names and PAX records would be read into memory with no size
+            // limit.
             .raw(true)
         {
             let mut entry = entry.map_err(|e| header_error(&e, &last))?;
@@ -91,7 +92,7 @@ impl Bundle {
             let within = |e: Error| e.within(format_args!("entry {path:?}"));
             let (from, start) = (entry.raw_header_position(), entry.raw_file_position());
             let to = start.saturating_add(size.next_multiple_of(BLOCK_BYTES));
-            // Records between two files would be lost when one is left out.
+            // Extension records between entries would be lost when an entry is omitted.
             let kind = entry.header().entry_type();
             if from != end || !(kind.is_file() || kind.is_dir()) {
                 return Err(within(Error::invalid("a bundle has plain files only")));
@@ -126,18 +127,18 @@ impl Bundle {
         })
     }
 
-    /// Digest of its `index.json`, which stands for the whole bundle.
+    /// Returns the digest of `index.json`, which identifies the bundle.
     pub fn digest(&self) -> Result<Digest> {
         self.reading.text().map(Digest::of)
     }
 
-    /// The bundle whose layers it leaves out.
+    /// Returns the digest of the base bundle, whose layers this one omits.
     pub fn base(&self) -> Result<Option<Digest>> {
         self.reading.index().map(super::Index::base)
     }
 
-    /// The number of the key that signed it; whether that holds is known only
-    /// when it was opened with keys.
+    /// Returns the ID of the signing key. The signature has been verified only if the bundle was
+    /// opened with keys.
     #[must_use]
     pub fn signer(&self) -> Option<String> {
         self.reading
@@ -146,13 +147,13 @@ impl Bundle {
             .map(super::sign::Signature::id)
     }
 
-    /// The stack's file.
+    /// Returns the stack file.
     pub fn stack(&self) -> Result<&[u8]> {
         self.part(STACK_TYPE)?
             .ok_or_else(|| Error::invalid("the bundle has no stack"))
     }
 
-    /// What was sealed to a passphrase.
+    /// Returns the passphrase-encrypted secrets, if any.
     pub fn secrets(&self) -> Result<Option<&[u8]>> {
         self.part(SECRETS_TYPE)
     }
@@ -163,7 +164,7 @@ impl Bundle {
         Ok(bytes.map(Vec::as_slice))
     }
 
-    /// Its images, a line for each platform.
+    /// Lists the bundle's images, with one entry per platform.
     pub fn images(&self) -> Result<Vec<Listed>> {
         let (mut all, mut visited) = (Vec::new(), 0);
         for link in &self.reading.index()?.manifests {
@@ -188,7 +189,7 @@ impl Bundle {
                 "the bundle's indexes nest too deep or are too long",
             ));
         }
-        // A platform that was left out has no documents either.
+        // An omitted platform has no manifest or config in the bundle.
         let Some(text) = self.reading.documents.get(&link.digest) else {
             return Ok(());
         };
@@ -214,7 +215,7 @@ impl Bundle {
         }
     }
 
-    /// Layers that are in it.
+    /// Returns the layers that the bundle contains, in full or as deltas.
     #[must_use]
     pub fn layers(&self) -> Vec<Digest> {
         self.entries
@@ -223,8 +224,8 @@ impl Bundle {
             .collect()
     }
 
-    /// For each of these, the blob that whoever got it has: the layer, or of a
-    /// difference its content.
+    /// Maps each contained layer to the blob that a recipient stores for it: the layer itself, or
+    /// the uncompressed content if it was a delta.
     #[must_use]
     pub fn kept_as(&self) -> BTreeMap<Digest, Digest> {
         let layers = self.entries.iter().filter_map(|entry| entry.layer);
@@ -235,26 +236,26 @@ impl Bundle {
         kept.collect()
     }
 
-    /// Layers that whoever gets it must have: it builds on another bundle.
+    /// Returns the layers that the recipient must already have from the base bundle.
     #[must_use]
     pub fn left_out(&self) -> Vec<Digest> {
         self.reading.left_out().map(|link| link.digest).collect()
     }
 
-    /// Every layer that somebody has who was given this bundle.
+    /// Returns all layers that a recipient has after loading this bundle.
     #[must_use]
     pub fn brings(&self) -> BTreeSet<Digest> {
         self.layers().into_iter().chain(self.left_out()).collect()
     }
 
-    /// The bytes of each of these.
+    /// Returns the size in bytes of every layer that the bundle references.
     pub(super) fn sizes(&self) -> BTreeMap<Digest, u64> {
         let known = self.reading.known.values();
         let layers = known.filter(|(role, _)| *role == Role::Layer);
         layers.map(|(_, link)| (link.digest, link.size)).collect()
     }
 
-    /// The digest of what is in each of these.
+    /// Maps every layer that the bundle references to its diff ID.
     pub(super) fn contents(&self) -> BTreeMap<Digest, Digest> {
         let layers = self.brings().into_iter();
         layers
@@ -262,18 +263,18 @@ impl Bundle {
             .collect()
     }
 
-    /// Its images got plain layers.
+    /// Returns true if the bundle was created with uncompressed layers.
     pub(super) fn is_uncompressed(&self) -> bool {
         let index = self.reading.index();
         index.is_ok_and(|index| index.annotations.contains_key(UNCOMPRESSED_ANNOTATION))
     }
 
-    /// Layers that are in it as they are.
+    /// Returns the layers that the bundle contains in full.
     pub(super) fn whole_layers(&self) -> impl Iterator<Item = (Digest, Span)> {
         self.bodies(true)
     }
 
-    /// The bytes of whole layers, or of differences.
+    /// Returns the data of either the full layers or the deltas.
     fn bodies(&self, are_whole: bool) -> impl Iterator<Item = (Digest, Span)> {
         self.entries.iter().filter_map(move |entry| {
             let (layer, _) = entry.layer.filter(|(_, is_whole)| *is_whole == are_whole)?;
@@ -282,9 +283,9 @@ impl Bundle {
         })
     }
 
-    /// Holds every layer against its digest; tells the bytes that were read. Of a
-    /// difference to an earlier bundle only its checksum is known here: what it makes
-    /// is checked where that one is.
+    /// Verifies every full layer against its digest and reports the bytes read to `progress`. For a
+    /// delta, only the gzip checksum is checked. The rebuilt layer is verified on the node that has
+    /// the base.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<()> {
         for (layer, difference) in self.bodies(false) {
             let size = difference.size();
@@ -306,8 +307,8 @@ impl Bundle {
         Ok(())
     }
 
-    /// The bundle as a stream, without the layers that are not wanted, and the
-    /// bytes of that. Of layers in `begun` whoever gets it has so many bytes.
+    /// Returns the bundle as a stream without the `unwanted` layers, and the stream's size in
+    /// bytes. `begun` gives the bytes that the recipient already has of partly transferred layers.
     #[must_use]
     pub fn without(
         &self,
@@ -337,8 +338,8 @@ impl Bundle {
         (Pieces(pieces).chain(end), size)
     }
 
-    /// What is left of a layer that was begun, from a whole block on: so its
-    /// padding stays right.
+    /// Returns the remainder of a partly transferred layer. It starts at a block boundary, so that
+    /// the tar padding stays valid.
     fn rest(&self, entry: &Entry, begun: &BTreeMap<Digest, u64>) -> Option<Piece> {
         let (layer, _) = entry.layer.filter(|(_, is_whole)| *is_whole)?;
         let (body, size) = entry.body;
@@ -353,10 +354,10 @@ impl Bundle {
     }
 }
 
-/// A part of the file, perhaps behind a header of its own.
+/// A range of the file, optionally preceded by a generated tar header.
 type Piece = io::Chain<io::Cursor<Vec<u8>>, Span>;
 
-/// Several of them one after the other, the last one first in the list.
+/// A reader that concatenates pieces. They are stored in reverse order.
 struct Pieces(Vec<Piece>);
 
 impl Read for Pieces {

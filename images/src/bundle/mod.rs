@@ -1,24 +1,24 @@
-//! Bundles: a stack and every image it needs in one file, for places without a
-//! registry.
+//! Bundles: a stack and all its images in one file, for sites without a registry.
 //!
-//! A bundle is an OCI layout in a tar, so that other tools find the images in
-//! it. Beside what the layout asks for, the order of its files has a meaning:
+//! A bundle is a tar of an OCI layout, so other tools can read its images. Unlike in a plain
+//! layout, the order of the entries matters:
 //!
 //! ```text
 //! oci-layout
-//! index.json            the images by name, the stack, the bundle it builds on
-//! index.json.minisig    perhaps: minisign's signature of it
-//! blobs/sha256/…        documents first, then layers: each said by one before
-//! differences/sha256/…  other layers, as what is new in them since the base
+//! index.json            the named images, the stack and the base bundle
+//! index.json.minisig    optional minisign signature of index.json
+//! blobs/sha256/…        documents, then layers; an earlier entry references each one
+//! differences/sha256/…  the other layers, as deltas against the base bundle
 //! ```
 //!
-//! On its way to a node that has begun with a layer, `rests/sha256/…` is what
-//! is left of that one; no file has it.
+//! When a transfer to a node is resumed, `rests/sha256/…` holds the remainder of a partly
+//! received layer. Such entries occur only in streams, never in files.
 //!
-//! Whoever reads it thus knows at every byte whether it is wanted, and whose it
-//! is, before anything is kept. Invariant: each blob is in it once; all its
-//! documents are, while layers may be left out that whoever gets it has. Does
-//! not know what a stack is: it is bytes here.
+//! This order lets a reader check that each entry is expected and covered by the signature
+//! before storing anything. The stack file is opaque to this module.
+//!
+//! Invariant: each blob occurs once. All documents (indexes, manifests, configs) are present,
+//! but layers that the recipient already has may be omitted.
 
 mod create;
 mod difference;
@@ -39,35 +39,36 @@ use crate::{Digest, manifest::Descriptor};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 
-/// Of the file that describes the stack.
+/// Media type of the stack file.
 const STACK_TYPE: &str = "application/vnd.skep.stack.v1+yaml";
-/// Of what is more than the stack and sealed to a passphrase.
+/// Media type of the stack's passphrase-encrypted secrets.
 const SECRETS_TYPE: &str = "application/vnd.skep.secrets.v1";
-/// In `index.json`: the digest of the `index.json` that this one builds on.
+/// `index.json` annotation: the digest of the base bundle's `index.json`.
 const BASE_ANNOTATION: &str = "dev.skep.bundle.base";
-/// There, too: the bytes of each layer that the base brings, as a JSON object by
-/// digest. Differences refer to these layers, and no manifest here speaks of them.
+/// `index.json` annotation: a JSON object that maps each layer digest of the base bundle to its
+/// size in bytes. Deltas refer to these layers, but no manifest in this bundle lists them.
 const BASE_LAYERS_ANNOTATION: &str = "dev.skep.bundle.base.layers";
-/// There, too: for each of these that is compressed, by the digest of its content, its
-/// own. Differences refer to contents.
+/// `index.json` annotation: maps the diff ID of each compressed base layer to its blob digest.
+/// Deltas refer to layers by diff ID.
 const BASE_PACKED_ANNOTATION: &str = "dev.skep.bundle.base.packed";
-/// There, too: the bytes of each content that a difference makes, by its digest. No
-/// manifest says those of a compressed layer's, and so they are signed.
+/// `index.json` annotation: maps the diff ID of each delta's output to its size in bytes. Manifests
+/// lack the uncompressed size of a compressed layer, and listing it here puts it under the
+/// signature.
 const CONTENTS_ANNOTATION: &str = "dev.skep.bundle.contents";
-/// There, too: images got plain layers, and bundles that build on this one
-/// do the same.
+/// `index.json` annotation: the images have uncompressed layers. Bundles based on this one inherit
+/// the setting.
 const UNCOMPRESSED_ANNOTATION: &str = "dev.skep.bundle.uncompressed";
 
 const LAYOUT_FILE: &str = "oci-layout";
 const INDEX_FILE: &str = "index.json";
 const SIGNATURE_FILE: &str = "index.json.minisig";
 const BLOB_FOLDER: &str = "blobs/sha256/";
-/// Named by the layer whose content comes out.
+/// Directory of deltas. Each is named by the digest of the layer whose content it rebuilds.
 const DIFFERENCE_FOLDER: &str = "differences/sha256/";
-/// The same.
+/// Directory of the remainders of partly transferred layers, named by layer digest.
 const REST_FOLDER: &str = "rests/sha256/";
 
-/// Bytes of a signature with its comments; minisign's own limit is near it.
+/// Maximum size of a signature including its comments. Close to minisign's own limit.
 const SIGNATURE_BYTES_MAX: u64 = 16 << 10;
 
 /// A bundle's `index.json`.
@@ -83,17 +84,17 @@ struct Index {
 }
 
 impl Index {
-    /// The bundle whose layers this one leaves out.
+    /// Returns the digest of the base bundle, whose layers this one omits.
     fn base(&self) -> Option<Digest> {
         self.annotations.get(BASE_ANNOTATION)?.parse().ok()
     }
 
-    /// Bytes of a layer that the base brought; older bundles do not say it.
+    /// Returns the size in bytes of a base bundle's layer. Older bundles do not record it.
     fn base_bytes(&self, layer: &Digest) -> Option<u64> {
         self.said_of(BASE_LAYERS_ANNOTATION, layer)
     }
 
-    /// The compressed layer in which the base brought that content.
+    /// Returns the digest of the compressed base layer whose diff ID is `content`.
     fn base_packed(&self, content: &Digest) -> Option<Digest> {
         self.said_of(BASE_PACKED_ANNOTATION, content)
     }

@@ -1,7 +1,6 @@
-//! What a bundle's files say, one after the other: which blob may come next,
-//! what it is, and whether whoever signed is believed. The one reader of the
-//! format, for streams and files alike; keeps nothing but documents. Bytes in,
-//! parts out.
+//! Incremental parser of the bundle format, used for both streams and files. It tracks which blobs
+//! may come next and their roles, and verifies the signature. Only documents (all blobs except
+//! layers) are kept in memory.
 
 use super::{
     BLOB_FOLDER, CONTENTS_ANNOTATION, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, PublicKey,
@@ -18,50 +17,51 @@ use std::{
     io::Read,
 };
 
-/// Bytes of all documents of one bundle: they are kept until its end.
+/// Maximum total size of a bundle's documents, which stay in memory until the end of the bundle.
 const DOCUMENTS_BYTES_MAX: u64 = 16 << 20;
-/// Blobs of one bundle: `INDEX_ENTRIES_MAX` images would have fewer.
+/// Maximum number of blobs in a bundle. Enough for `INDEX_ENTRIES_MAX` images.
 const BLOBS_MAX: usize = 16 << 10;
 
-/// What a blob is to the bundle.
+/// The role of a blob in the bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// A manifest, or an index of some.
+    /// A manifest or an index.
     Document,
     Config,
     Layer,
-    /// The stack or its secrets: nothing that images need.
+    /// The stack file or its secrets. Not part of any image.
     Stack,
 }
 
-/// One file of a bundle, taken apart.
+/// One parsed entry of a bundle.
 pub(super) enum Part {
-    /// It said something of the bundle itself.
+    /// Bundle metadata: the layout marker, the index or the signature.
     Said,
-    /// A blob that was read here, and its digest held.
+    /// A small blob that has been read and verified against its digest.
     Small(Digest, Vec<u8>),
-    /// A layer from one of its bytes on: the body is still to be read.
+    /// A layer, starting at the given byte offset. The caller must read the body.
     Layer(Descriptor, u64),
-    /// The difference to others of that layer's content: the same.
+    /// A delta for the given layer, with the descriptor of its output. The caller must read the
+    /// body.
     Difference(Digest, Descriptor),
 }
 
-/// A bundle as far as it was read.
+/// The parser's state after the entries read so far.
 #[derive(Default)]
 pub(super) struct Reading {
-    /// Its text and its meaning.
+    /// `index.json`, raw and parsed.
     index: Option<(Vec<u8>, Index)>,
     pub(super) signature: Option<Signature>,
-    /// Blobs that were spoken of.
+    /// The blobs that earlier entries reference.
     pub(super) known: BTreeMap<Digest, (Role, Descriptor)>,
     pub(super) seen: BTreeSet<Digest>,
     pub(super) documents: BTreeMap<Digest, Vec<u8>>,
     documents_bytes: u64,
-    /// Of each layer: the config of an image that has it, and how many are below it there.
+    /// Maps each layer to the config of an image that uses it, and to its position in that image.
     places: BTreeMap<Digest, (Digest, usize)>,
-    /// What each config says of its layers.
+    /// The diff IDs listed in each config.
     diff_ids: BTreeMap<Digest, Vec<Digest>>,
-    /// Who must have signed; nobody, if empty.
+    /// The trusted signing keys. If empty, no signature is required.
     keys: Vec<PublicKey>,
 }
 
@@ -73,7 +73,7 @@ impl Reading {
         }
     }
 
-    /// Takes the next file.
+    /// Parses the next tar entry.
     pub(super) fn file(&mut self, path: &str, size: u64, body: &mut dyn Read) -> Result<Part> {
         match path {
             LAYOUT_FILE => bounded(body, size, SIGNATURE_BYTES_MAX).map(|_| Part::Said),
@@ -107,7 +107,8 @@ impl Reading {
         }
     }
 
-    /// What there is to say at the end.
+    /// Checks at the end of the bundle that it had an index and any required signature. Returns the
+    /// index.
     pub(super) fn finish(&self) -> Result<&Index> {
         let index = self.index()?;
         self.is_allowed()?;
@@ -119,13 +120,13 @@ impl Reading {
         index.ok_or_else(no_bundle)
     }
 
-    /// `index.json` as it came.
+    /// Returns the raw bytes of `index.json`.
     pub(super) fn text(&self) -> Result<&[u8]> {
         let text = self.index.as_ref().map(|(text, _)| text.as_slice());
         text.ok_or_else(no_bundle)
     }
 
-    /// Layers that it speaks of and has not, each with its bytes.
+    /// Returns the descriptors of the layers that the bundle references but does not contain.
     pub(super) fn left_out(&self) -> impl Iterator<Item = &Descriptor> {
         let known = self.known.values();
         known
@@ -133,7 +134,7 @@ impl Reading {
             .map(|(_, link)| link)
     }
 
-    /// What was packed in a layer, as the config of its image says.
+    /// Returns a layer's diff ID according to its image's config.
     pub(super) fn content(&self, layer: &Digest) -> Option<Digest> {
         let (config, depth) = self.places.get(layer)?;
         self.diff_ids.get(config)?.get(*depth).copied()
@@ -204,7 +205,8 @@ impl Reading {
         }
     }
 
-    /// What is known of a blob that comes now.
+    /// Marks a blob as seen and returns its role and descriptor. Fails if it is unreferenced or a
+    /// duplicate, or if a required signature is missing.
     fn meet(&mut self, digest: Digest) -> Result<(Role, Descriptor)> {
         self.index()?;
         self.is_allowed()?;
@@ -275,7 +277,7 @@ impl Reading {
             .known
             .entry(link.digest)
             .or_insert_with(|| (role, link.clone()));
-        // One blob under two sizes or as two things is a trick.
+        // Only a crafted bundle lists one blob with two sizes or roles.
         if known.0 != role || known.1.size != link.size {
             return Err(Error::invalid(format!(
                 "it says of {} what contradicts what was said before",
@@ -295,7 +297,7 @@ fn no_bundle() -> Error {
     Error::invalid("not a bundle: it does not begin with an index.json")
 }
 
-/// A small file, whole.
+/// Reads a complete entry of at most `most` bytes.
 fn bounded(body: &mut dyn Read, size: u64, most: u64) -> Result<Vec<u8>> {
     if size > most {
         return Err(Error::invalid(format!(
