@@ -1,14 +1,14 @@
-//! Binds that libcontainer cannot make as they are asked for.
+//! Bind mounts that libcontainer cannot create as requested.
 //!
-//! | bind | why not | instead |
+//! | bind | problem | solution |
 //! |---|---|---|
-//! | a part of a volume | who has the whole could put a link in its place meanwhile | it is pinned first |
-//! | `/dev`, or a device that all have | it makes its own there | mounted over those |
-//! | `shared` | the shim's mounts only follow the host's | a copy of the host's, over its own |
-//! | on a link to nowhere in `/etc` | there is nothing to mount on | the link goes |
+//! | volume subpath | a user of the volume could swap in a symlink | pin it first |
+//! | `/dev`, a default device | libcontainer creates its own | mount over those |
+//! | `shared` | the shim's mounts are slaves | mount a clone of the host's on top |
+//! | dangling symlink in `/etc` | there is no mount point | remove the symlink |
 //!
-//! Invariant: none of them is ever seen in the shim's own mount namespace, where the
-//! bundle is removed with all that is in it.
+//! Invariant: these mounts never appear in the shim's own mount namespace, where the
+//! bundle directory is removed recursively.
 
 use super::kernel;
 use super::rootfs::open_below;
@@ -26,23 +26,24 @@ use std::path::{Path, PathBuf};
 
 const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 const COPY: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC);
-/// What the agent writes for each container, in `/etc`.
+/// Files in `/etc` that the agent generates for each container.
 const GENERATED: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 
-/// A mount that is nowhere yet, and is to be in the container once that is made.
+/// A detached mount that is attached after the container has been created.
 pub(super) struct Late {
     tree: OwnedFd,
     target: PathBuf,
     read_only: bool,
     is_shared: bool,
-    /// Mounts in it, which stay on top where the host has such a place.
+    /// Mount points below `target`. They are mounted on top again if the path exists in the host's
+    /// tree.
     inner: Vec<PathBuf>,
 }
 
-/// Copies those that come late, the outer ones first; the caller has the host's
-/// mounts still.
+/// Clones the mounts that are attached after creation, outermost first. The caller must still be in
+/// the host's mount namespace.
 pub(super) fn take_late(inputs: &Inputs) -> Result<Vec<Late>> {
-    // What lay in it would be hidden, or on the host for good.
+    // Mounts below a shared bind would be hidden, or would stay on the host permanently.
     let can_share = |bind: &BindMount| bind.is_shared() && inputs.below(bind).next().is_none();
     let mut all = Vec::new();
     for bind in inputs
@@ -66,8 +67,8 @@ pub(super) fn take_late(inputs: &Inputs) -> Result<Vec<Late>> {
     Ok(all)
 }
 
-/// Mounts them for the container whose first process waits for its start. The
-/// caller has one thread and names no relative path.
+/// Attaches `late` in the mount namespace of the created, not yet started process `pid`. The caller
+/// must be single-threaded and must not use relative paths.
 pub(super) fn mount_late(late: &[Late], pid: i32) -> Result<()> {
     if late.is_empty() {
         return Ok(());
@@ -78,7 +79,7 @@ pub(super) fn mount_late(late: &[Late], pid: i32) -> Result<()> {
 
 impl Late {
     fn mount(&self) -> Result<()> {
-        // Terminals stay the container's own: libcontainer makes none of the host's.
+        // Keep the container's own devpts: libcontainer does not allocate from the host's.
         let own = [("/dev/pts", "/dev/pts"), ("/dev/pts/ptmx", "/dev/ptmx")];
         let own = own.iter().filter(|_| self.target == Path::new("/dev"));
         let own = own.map(|(from, to)| (Path::new(from), Path::new(to)));
@@ -88,7 +89,7 @@ impl Late {
         let own: Vec<(OwnedFd, &Path)> = own.collect::<Result<_>>()?;
         attach(&self.tree, &self.target)?;
         if !self.is_shared {
-            // A copy is the host's peer: what is mounted in it would be there, too.
+            // A clone is a peer of the host's mount, so submounts would propagate to the host.
             let follows = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
             rustix::mount::mount_change(&self.target, follows)?;
         }
@@ -105,7 +106,7 @@ fn attach(tree: &OwnedFd, at: &Path) -> Result<()> {
     Ok(move_mount(tree, "", CWD, at, flags)?)
 }
 
-/// Does something in another mount namespace, named by its file, and comes back.
+/// Runs `act` in the mount namespace given by the file `namespace`, then switches back.
 pub(super) fn among_mounts<T>(namespace: &Path, act: impl FnOnce() -> Result<T>) -> Result<T> {
     let (own, other) = (File::open("/proc/self/ns/mnt")?, File::open(namespace)?);
     let into = |namespace: &File| {
@@ -117,8 +118,8 @@ pub(super) fn among_mounts<T>(namespace: &Path, act: impl FnOnce() -> Result<T>)
     done
 }
 
-/// Mounts the parts of volumes in `folder`, and has the binds name them there; in a
-/// mount namespace that is the caller's alone from now on.
+/// Mounts each volume subpath in `folder` and points its bind at that mount. If there are any,
+/// first moves the caller into a new mount namespace.
 pub(super) fn pin_parts(binds: &mut [BindMount], folder: &Path) -> Result<()> {
     let parts = binds
         .iter_mut()
@@ -138,22 +139,22 @@ pub(super) fn pin_parts(binds: &mut [BindMount], folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Takes links to nowhere from where the generated files go, as in images of whole
-/// systems that name systemd's resolver.
+/// Removes dangling symlinks at the paths of the generated files. Full OS images have such a link
+/// to systemd-resolved's file.
 pub(super) fn make_way(root: &Path) -> Result<()> {
     let root = rustix::fs::open(root, PLACE, Mode::empty())?;
     let open = |path: &Path| open_below(&root, path, PLACE, Mode::empty());
     let etc = Path::new("etc");
     for name in GENERATED {
         if matches!(open(&etc.join(name)), Err(Errno::NOENT)) {
-            // Else nothing is there, which is as good.
+            // If this fails, there was no symlink to remove.
             let _ = open(etc).and_then(|etc| rustix::fs::unlinkat(etc, name, AtFlags::empty()));
         }
     }
     Ok(())
 }
 
-/// The source of a bind as a mount of its own.
+/// Clones the source of a bind as a detached mount.
 fn copy_of(bind: &BindMount) -> Result<OwnedFd> {
     let mut source = rustix::fs::open(&bind.source, PLACE, Mode::empty())?;
     if !bind.subpath.as_os_str().is_empty() {

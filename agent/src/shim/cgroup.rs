@@ -1,9 +1,8 @@
-//! A container's cgroup as the agent and the shim use it: what the kernel
-//! offers, freezing, limits on the fly, pids, and the sweep of what is left.
-//! Version 1, hybrid and 2.
+//! Container cgroup operations for the agent and the shim: feature detection, freezing, live limit
+//! updates, listing PIDs and cleanup. Supports cgroup v1, hybrid and v2.
 //!
-//! Does not know: libcontainer, which must not run in the agent's threads. It
-//! creates the cgroup; from then on it is read and written here.
+//! libcontainer only creates the cgroup. It must not run in the agent's threads, so this module
+//! accesses the cgroup files directly.
 
 use crate::error::{Error, Result};
 use crate::oci::{Capabilities, DiskLimit, Facts, Machine};
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// Controllers that a container may have a folder of under version 1.
+/// The cgroup v1 controllers under which a container may have a directory.
 const V1: [&str; 13] = [
     "cpu",
     "cpuacct",
@@ -41,13 +40,12 @@ fn relative(cgroup: &Path) -> &Path {
     cgroup.strip_prefix("/").unwrap_or(cgroup)
 }
 
-/// The folder of a container in version 2's hierarchy, where that is the one
-/// in charge.
+/// Returns the container's cgroup v2 directory, or `None` on a v1 or hybrid host.
 pub(super) fn unified(cgroup: &Path) -> Option<PathBuf> {
     is_v2().then(|| Path::new(ROOT).join(relative(cgroup)))
 }
 
-/// The folder of a container for one controller.
+/// Returns the container's cgroup directory for `controller`.
 pub(super) fn folder(cgroup: &Path, controller: &str) -> PathBuf {
     match unified(cgroup) {
         Some(folder) => folder,
@@ -55,7 +53,8 @@ pub(super) fn folder(cgroup: &Path, controller: &str) -> PathBuf {
     }
 }
 
-/// Never makes the file: where no hierarchy is mounted there may be a folder.
+/// Writes to an existing file. Never creates it, because the directory may exist without a mounted
+/// hierarchy.
 fn put(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = std::fs::OpenOptions::new().write(true).open(path)?;
     std::io::Write::write_all(&mut file, text.as_bytes())
@@ -70,7 +69,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
     })
 }
 
-/// The capabilities that this process could hand on.
+/// Returns this process's capability bounding set.
 pub(crate) fn capabilities() -> Capabilities {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
@@ -78,7 +77,7 @@ pub(crate) fn capabilities() -> Capabilities {
     Capabilities(bits.unwrap_or(0))
 }
 
-/// What this kernel offers.
+/// Detects the cgroup controllers and security features that the kernel supports.
 pub(crate) fn machine() -> Machine {
     let v2 = is_v2();
     let root = Path::new(ROOT);
@@ -109,7 +108,7 @@ pub(crate) fn machine() -> Machine {
     }
 }
 
-/// The CPUs or memory nodes that `cpuset.cpus` or `cpuset.mems` may name.
+/// Returns the available CPUs or memory nodes. `name` is `cpuset.cpus` or `cpuset.mems`.
 pub(crate) fn available(name: &str) -> String {
     let file = match is_v2() {
         true => format!("{name}.effective"),
@@ -119,11 +118,11 @@ pub(crate) fn available(name: &str) -> String {
     list.trim().to_owned()
 }
 
-/// Stops or resumes every process, and waits until it is so.
+/// Freezes or thaws the cgroup and waits until the kernel has done so.
 pub(crate) fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
     let folder = folder(cgroup, "freezer");
     if !folder.exists() {
-        // It goes with the last process.
+        // The cgroup is removed after its last process exits.
         let folder = folder.display();
         return Err(Error::not_found(format!(
             "there is no control group {folder}"
@@ -153,7 +152,7 @@ pub(crate) fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
     Ok(())
 }
 
-/// Whether it is frozen, as the kernel sees it.
+/// Returns true if the kernel reports the cgroup as frozen.
 pub(crate) fn is_frozen(cgroup: &Path) -> bool {
     let folder = folder(cgroup, "freezer");
     let read = |name| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
@@ -164,21 +163,20 @@ pub(crate) fn is_frozen(cgroup: &Path) -> bool {
     }
 }
 
-/// Makes the folder that a container's own is to be in, under version 2:
-/// libcontainer fails when another container's start makes it at that moment,
-/// as after each boot.
+/// Creates the parent of the container's cgroup on v2. libcontainer fails if another container's
+/// start creates it concurrently, which happens after each boot.
 pub(super) fn make_parent(cgroup: &Path) {
     if let Some(parent) = unified(cgroup).as_deref().and_then(Path::parent) {
-        // A failure is libcontainer's to tell.
+        // libcontainer will report any failure.
         let _ = std::fs::create_dir_all(parent);
     }
 }
 
-/// Lets the kernel have its grace period before a container's process is moved
-/// into its cgroups. The first such move after a quiet moment waits for one,
-/// some 10 ms, and those that follow soon do not: so this process is moved to
-/// where it is anyway, while a start's other work is done. Blocks; a failure
-/// costs the time that it would have saved.
+/// Absorbs the RCU grace period of a cgroup migration before a container's process is moved.
+///
+/// The first migration after an idle period waits about 10 ms; those that follow soon do not. So
+/// this moves the calling process into its current cgroup while the rest of the start proceeds.
+/// Blocks. A failure only loses the time saved.
 pub(crate) fn warm_up() {
     let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let hierarchies = own.lines().filter_map(|line| {
@@ -197,8 +195,7 @@ pub(crate) fn warm_up() {
     }
 }
 
-/// The pids of the container's processes, as the host numbers them; also
-/// those in cgroups of its own below.
+/// Returns the host PIDs of the container's processes, including those in child cgroups.
 pub(crate) fn pids(cgroup: &Path) -> Result<Vec<i32>> {
     let mut pids = Vec::new();
     collect(&some_folder(cgroup), &mut pids)
@@ -206,7 +203,7 @@ pub(crate) fn pids(cgroup: &Path) -> Result<Vec<i32>> {
     Ok(pids)
 }
 
-/// Any hierarchy tells the pids.
+/// Returns the cgroup's directory in any hierarchy; all of them list the same PIDs.
 fn some_folder(cgroup: &Path) -> PathBuf {
     let mut all = V1.iter().map(|controller| folder(cgroup, controller));
     all.find(|folder| folder.exists())
@@ -224,7 +221,7 @@ fn collect(folder: &Path, pids: &mut Vec<i32>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Kills every process in it.
+/// Kills every process in the cgroup.
 pub(crate) fn kill(cgroup: &Path) -> Result<()> {
     if let Some(folder) = unified(cgroup)
         && put(&folder.join("cgroup.kill"), "1").is_ok()
@@ -240,15 +237,14 @@ pub(crate) fn kill(cgroup: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes a cgroup from all hierarchies where no process is left in it; says
-/// whether it is gone.
+/// Removes an empty cgroup from all hierarchies. Returns true if it no longer exists.
 pub(crate) fn clear(cgroup: &Path) -> bool {
     let mut folders: Vec<PathBuf> = V1.iter().map(|c| folder(cgroup, c)).collect();
     folders.dedup();
     folders.iter().filter(|f| f.exists() && !remove(f)).count() == 0
 }
 
-/// Kills what is left in a cgroup and removes it from all hierarchies.
+/// Kills the remaining processes of a cgroup and removes it from all hierarchies.
 pub(crate) fn sweep(cgroup: &Path) -> Result<()> {
     if relative(cgroup).as_os_str().is_empty() {
         return Err(Error::internal("the root cgroup is nobody's to sweep"));
@@ -282,7 +278,7 @@ fn remove(folder: &Path) -> bool {
     std::fs::remove_dir(folder).is_ok() || !folder.exists()
 }
 
-/// How often the kernel killed one of its processes for memory.
+/// Returns the number of OOM kills in the cgroup.
 pub(crate) fn oom_kills(cgroup: &Path) -> u64 {
     let folder = folder(cgroup, "memory");
     let name = if is_v2() {
@@ -295,8 +291,8 @@ pub(crate) fn oom_kills(cgroup: &Path) -> u64 {
     count.and_then(|n| n.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Limits a container that is made and not started to one process, if that was
-/// asked for: to make it took two.
+/// Applies a PID limit of 1 to a created, not yet started container. It cannot be set earlier,
+/// because creation needs two processes.
 pub(super) fn limit_pids(cgroup: &Path, host: &HostConfig) -> std::io::Result<()> {
     let folder = folder(cgroup, "pids");
     match host.pids_limit {
@@ -305,9 +301,11 @@ pub(super) fn limit_pids(cgroup: &Path, host: &HostConfig) -> std::io::Result<()
     }
 }
 
-/// Limits the swap of a container that is made and not started, under version
-/// 2: libcontainer takes a limit of none for no limit there, and refuses to start
-/// where the kernel counts no swap, which is a warning for who asked.
+/// Sets the swap limit of a created, not yet started container on cgroup v2. Returns a warning if a
+/// requested limit cannot be set.
+///
+/// libcontainer treats a limit of zero as unlimited there, and fails the start if the kernel has no
+/// swap accounting.
 pub(super) fn limit_swap(cgroup: &Path, host: &HostConfig, facts: &Facts) -> Option<String> {
     const FILE: &str = "memory.swap.max";
     let settings = crate::oci::live_settings(host, facts);
@@ -320,8 +318,8 @@ pub(super) fn limit_swap(cgroup: &Path, host: &HostConfig, facts: &Facts) -> Opt
     })
 }
 
-/// Limits what a container that is made has of the disks; returns what the
-/// kernel refuses, which is a warning for who asked.
+/// Applies block I/O limits to a created container. Returns a warning for each limit that the
+/// kernel rejects.
 pub(super) fn limit_disks(cgroup: &Path, limits: &[DiskLimit]) -> Vec<String> {
     let folder = folder(cgroup, "blkio");
     let refused = |limit: &DiskLimit| {
@@ -340,11 +338,11 @@ pub(super) fn limit_disks(cgroup: &Path, limits: &[DiskLimit]) -> Vec<String> {
     limits.iter().filter_map(refused).collect()
 }
 
-/// Applies the limits that are set (not zero) in `host` to a running
-/// container; returns what could not be.
+/// Applies the non-zero limits in `host` to a running container. Returns warnings for unsupported
+/// limits.
 ///
 /// # Errors
-/// The kernel refuses a number: less memory than is in use, say.
+/// The kernel rejects a value, for example a memory limit below the current usage.
 pub(crate) fn update(cgroup: &Path, host: &HostConfig) -> Result<Vec<String>> {
     let machine = machine();
     let facts = Facts {
@@ -352,8 +350,8 @@ pub(crate) fn update(cgroup: &Path, host: &HostConfig) -> Result<Vec<String>> {
         ..Default::default()
     };
     let mut settings = crate::oci::live_settings(host, &facts);
-    // Memory with swap may never be less than memory: which of the two goes
-    // first depends on whether they grow. What is refused is tried once more.
+    // The memory+swap limit must never be below the memory limit, so the right write order depends
+    // on whether they grow. Rejected writes are retried once.
     let mut refused = Vec::new();
     for (controller, file, value) in &settings.values {
         let path = folder(cgroup, controller).join(file);

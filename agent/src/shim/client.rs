@@ -1,8 +1,7 @@
-//! The agent's half: starting shims and talking to them.
+//! Agent-side client that starts shims and sends them requests.
 //!
-//! Owns no state: every call opens a connection, so that a shim adopted by a
-//! new agent is driven exactly as one launched by this one. What a shim knew
-//! and took with it is on disk ([`ExitRecord`]).
+//! Every call opens a new connection, so an adopted shim is handled exactly like one that this
+//! agent launched. After a shim exits, its result is on disk ([`ExitRecord`]).
 
 use super::files;
 use super::held::HELD_MAX;
@@ -23,16 +22,16 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a container may take to start: a cold card reads a large binary.
+/// Timeout for a container start. Reading a large binary from a slow disk can take long.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Before a shim is asked again that lives and could not be.
+/// Delay before retrying a failed request to a shim that is still alive.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Before a shim is dialled again that has not yet taken those who came before.
+/// Delay before reconnecting to a shim whose listen backlog is full.
 const QUEUE_PAUSE: Duration = Duration::from_millis(100);
 
-/// Descriptors that a launch may bring along.
+/// Maximum number of file descriptors passed with a launch.
 pub(super) const PASSED_MAX: usize = WAITING_MAX + HELD_MAX;
 
 /// A live shim and its container.
@@ -44,9 +43,9 @@ pub(crate) struct Shim {
     started: Started,
 }
 
-/// A client's streams. Dropping both sides detaches.
+/// A client's stdio streams. Dropping both of them detaches.
 pub(crate) struct Attachment {
-    /// There when it was asked for.
+    /// Present if stdin was requested.
     pub(crate) stdin: Option<Stdin>,
     pub(crate) output: Output,
 }
@@ -54,18 +53,19 @@ pub(crate) struct Attachment {
 /// A started exec. Its streams are empty when it is detached.
 pub(crate) struct Exec {
     pub(crate) id: String,
-    /// As the host numbers it.
+    /// PID in the host's namespace.
     pub(crate) pid: i32,
     pub(crate) streams: Attachment,
 }
 
-/// Makes and starts a container in a new shim. Also gives the streams of the
-/// clients that waited for it, in the order of `launch.waiting`. The shim keeps
-/// `held` open as long as it lives, three sockets at most; [`Shim::held`] and
-/// [`super::held_listeners`] give them back.
+/// Creates and starts a container in a new shim. Also returns the streams of the clients that
+/// attached before the start, in the order of `launch.waiting`.
+///
+/// The shim keeps `held` (at most three sockets) open until it exits. [`Shim::held`] and
+/// [`super::held_listeners`] retrieve them.
 ///
 /// # Errors
-/// The container did not start; nothing of it is left but `task_dir`.
+/// The container did not start. Only `task_dir` remains.
 pub(crate) async fn launch(
     launch: Launch,
     held: Vec<OwnedFd>,
@@ -88,8 +88,9 @@ pub(crate) async fn launch(
     .await
 }
 
-/// Whether the shim of container `id` is there, though it may be slow to
-/// answer: its card may be, too, and this agent may be out of descriptors.
+/// Returns true if the shim of container `id` is alive. Does not wait for a response, because the
+/// shim may be blocked on a slow disk. Also returns true if the check is inconclusive, such as when
+/// the agent is out of file descriptors.
 pub(crate) fn lives(run_dir: &Path, id: &str) -> bool {
     use rustix::io::Errno;
     let control = match dial(run_dir, id) {
@@ -97,7 +98,7 @@ pub(crate) fn lives(run_dir: &Path, id: &str) -> bool {
         Err(Errno::NOENT | Errno::CONNREFUSED | Errno::CONNRESET) => return false,
         Err(_) => return true,
     };
-    // Who listens, and not who may hold the socket after a shim was killed.
+    // Check the listening process: another one may hold the socket of a killed shim.
     let Ok(peer) = net::sockopt::socket_peercred(&control) else {
         return false;
     };
@@ -107,11 +108,11 @@ pub(crate) fn lives(run_dir: &Path, id: &str) -> bool {
         .any(|word| word == id.as_bytes())
 }
 
-/// Finds the shim of container `id` again, after the agent's own restart.
+/// Reconnects to the shim of container `id` after an agent restart.
 ///
 /// # Errors
-/// `NotFound` when no shim answers: the container ended ([`ExitRecord::read`])
-/// or was taken by a reboot.
+/// `NotFound` if no shim responds: the container exited ([`ExitRecord::read`]) or the node
+/// rebooted.
 pub(crate) async fn connect(id: &str, run_dir: &Path, task_dir: &Path) -> Result<Shim> {
     let mut shim = Shim {
         id: id.to_owned(),
@@ -127,22 +128,22 @@ pub(crate) async fn connect(id: &str, run_dir: &Path, task_dir: &Path) -> Result
 }
 
 impl Shim {
-    /// The container's first process, as the host numbers it.
+    /// Returns the host PID of the container's init process.
     pub(crate) fn pid(&self) -> i32 {
         self.started.pid
     }
 
-    /// Wall nanoseconds since 1970.
+    /// Returns the start time in nanoseconds since the Unix epoch.
     pub(crate) fn started(&self) -> i64 {
         self.started.started
     }
 
-    /// What was asked for and is not to be had on this machine.
+    /// Returns warnings about requested features that this node does not support.
     pub(crate) fn warnings(&self) -> &[String] {
         &self.started.warnings
     }
 
-    /// Sends a signal to the first process, or to all of the container's.
+    /// Sends a signal to the container's init process, or to all its processes.
     pub(crate) async fn signal(&self, signal: i32, all: bool) -> Result<()> {
         self.done(&Request::Signal { signal, all }).await
     }
@@ -167,7 +168,7 @@ impl Shim {
         .await
     }
 
-    /// Joins the container's stdio: what it writes from now on.
+    /// Attaches to the container's stdio. Earlier output is not replayed.
     pub(crate) async fn attach(&self, attach: Attach) -> Result<Attachment> {
         let connection = self.send(&Request::Attach(attach)).await?;
         match receive(&connection).await? {
@@ -180,7 +181,7 @@ impl Shim {
     /// Runs a command in the container.
     ///
     /// # Errors
-    /// With Docker's exit codes: 127 no such file, 126 not executable.
+    /// The failure has Docker's exit code: 127 if not found, 126 if not executable.
     pub(crate) async fn exec(&self, spec: ExecSpec) -> Result<Exec, Failure> {
         let (id, attach) = (spec.id.clone(), spec.attach);
         let asked = async {
@@ -200,7 +201,7 @@ impl Shim {
         }
     }
 
-    /// An exec's exit code, once it has one. 137 when the container took it along.
+    /// Waits for an exec and returns its exit code, or 137 if the container exited first.
     pub(crate) async fn wait_exec(&self, exec: &str) -> Result<i32> {
         let request = Request::ExecWait {
             exec: exec.to_owned(),
@@ -213,8 +214,8 @@ impl Shim {
         }
     }
 
-    /// The container's end. `None` when the shim was killed and left no
-    /// record: what it watched over is then to be swept ([`super::cgroup`]).
+    /// Waits for the container to exit. Returns `None` if the shim was killed without writing a
+    /// record; the caller must then clean up the cgroup ([`super::cgroup`]).
     pub(crate) async fn wait(&self) -> Option<ExitRecord> {
         loop {
             if let Ok(Answer::Exited(record)) = self.ask(&Request::Wait).await {
@@ -223,7 +224,7 @@ impl Shim {
             let of = self.clone();
             let (record, lives) = crate::threads::unblock(move || {
                 let lives = lives(&of.run_dir, &of.id);
-                // Read second: it is there before a shim is gone.
+                // Read after the liveness check: a shim writes the record before it exits.
                 (ExitRecord::read(&of.task_dir), lives)
             })
             .await;
@@ -242,7 +243,7 @@ impl Shim {
         }
     }
 
-    /// A connection to its control socket.
+    /// Connects to the shim's control socket.
     pub(super) fn dial(&self) -> Result<OwnedFd> {
         Ok(dial(&self.run_dir, &self.id).map_err(std::io::Error::from)?)
     }
@@ -300,21 +301,21 @@ impl Attachment {
             connection: Arc::clone(&connection),
         };
         Self {
-            // Dropping it at once is the end of an input nobody asked for.
+            // If stdin was not requested, dropping it here closes the input.
             stdin: attach.stdin.then_some(stdin),
             output: Output { connection },
         }
     }
 }
 
-/// The writing end of a process's stdin. Dropped, it is closed: the process
-/// sees the end of its input (a container's only if it has `StdinOnce`).
+/// The write end of a process's stdin. Dropping it sends EOF to the process (to a container only if
+/// it has `StdinOnce`).
 pub(crate) struct Stdin {
     connection: Arc<Async<OwnedFd>>,
 }
 
 impl Stdin {
-    /// Returns once the shim has it; waits while the process does not read.
+    /// Sends `data` to the shim. Waits while the process is not reading.
     pub(crate) async fn write_all(&mut self, data: &[u8]) -> Result<()> {
         for piece in data.chunks(CHUNK_BYTES_MAX) {
             self.connection
@@ -331,13 +332,14 @@ impl Drop for Stdin {
     }
 }
 
-/// What a process writes, in order, until all its writers are gone.
+/// A process's output, in order. It ends when all writers have closed it.
 pub(crate) struct Output {
     connection: Arc<Async<OwnedFd>>,
 }
 
 impl Output {
-    /// `None` at the end. A reader who is ten seconds late is cut off.
+    /// Returns the next chunk, or `None` at the end. A reader that stalls for ten seconds is
+    /// disconnected.
     pub(crate) async fn next(&mut self) -> Option<Chunk> {
         let mut buffer = vec![0; CHUNK_BYTES_MAX + 1];
         let length = self
@@ -356,7 +358,7 @@ impl Output {
         })
     }
 
-    /// The same as a stream.
+    /// Converts the output into a stream of chunks.
     pub(crate) fn into_stream(self) -> impl smol::stream::Stream<Item = Chunk> + Send {
         smol::stream::unfold(self, async |mut output| {
             let chunk = output.next().await?;
@@ -365,9 +367,10 @@ impl Output {
     }
 }
 
-/// The control socket's path is longer than an address may be: it is named
-/// relative to its folder. Never waits: `EAGAIN` where the shim's queue is full,
-/// since a shim that is stuck must not hold up the agent.
+/// Connects to a shim's control socket through a descriptor of its directory, because the full path
+/// is too long for a socket address.
+///
+/// Returns `EAGAIN` if the listen backlog is full: a stuck shim must not block the agent.
 pub(super) fn dial(run_dir: &Path, id: &str) -> rustix::io::Result<OwnedFd> {
     let folder = rustix::fs::open(
         run_dir,
@@ -390,8 +393,8 @@ fn ended() -> Error {
     Error::not_found("the container ended meanwhile")
 }
 
-/// A shim on its way out reads no more, and the kernel resets what it has not
-/// read.
+/// Maps `EPIPE` and `ECONNRESET` to a not-found error. An exiting shim stops reading, and the
+/// kernel resets connections that have unread data.
 fn gone(error: std::io::Error) -> Error {
     use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
     match error.kind() {
@@ -401,8 +404,8 @@ fn gone(error: std::io::Error) -> Error {
 }
 
 async fn receive(connection: &Async<OwnedFd>) -> Result<Answer> {
-    // The packet's length first: an answer may be as long in coming as its
-    // container lives, and memory for the longest would wait with it.
+    // Peek at the length before allocating. A response may not arrive until the container exits,
+    // and a maximum-size buffer would be held all that time.
     let look = RecvFlags::PEEK | RecvFlags::TRUNC;
     let (_, length) = connection
         .read_with(|fd| Ok(net::recv(fd, &mut [0; 1][..], look)?))
@@ -416,7 +419,7 @@ async fn receive(connection: &Async<OwnedFd>) -> Result<Answer> {
     postcard::from_bytes(&packet).map_err(|e| Error::internal(format!("a shim's answer: {e}")))
 }
 
-/// Starts the shim process, hands it the launch, and reads how it went.
+/// Starts the shim process, sends it `launch` and reads the result.
 fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>), Failure> {
     let fail = |e: std::io::Error| Failure {
         exit_code: 128,
@@ -444,8 +447,8 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
     passed.extend(held.into_iter().take(HELD_MAX));
     let (mut ours, theirs) = UnixStream::pair().map_err(fail)?;
     ours.set_read_timeout(Some(LAUNCH_TIMEOUT)).map_err(fail)?;
-    // The process that is spawned forks and ends: the shim is nobody's child,
-    // and this agent has nothing to reap later.
+    // The spawned process forks and exits, so the shim is not the agent's child and the agent never
+    // has to reap it.
     let mut child = Command::new("/proc/self/exe")
         .arg0("skep-shim")
         .args(["shim", &launch.id])
@@ -461,7 +464,7 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
     let written = send_first(&ours, &bytes, &passed)
         .and_then(|sent| ours.write_all(bytes.get(sent..).unwrap_or_default()))
         .and_then(|()| ours.shutdown(std::net::Shutdown::Write));
-    // Ours closed, the shim's end alone decides when a client's stream ends.
+    // Close our copies, so that a client's stream ends when the shim closes it.
     drop(passed);
     let _ = child.wait();
     written.map_err(fail)?;
@@ -474,7 +477,7 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
     }
 }
 
-/// Sends the beginning of `bytes`, and with it the descriptors.
+/// Sends a prefix of `bytes` together with the descriptors. Returns the number of bytes sent.
 fn send_first(to: &UnixStream, bytes: &[u8], passed: &[OwnedFd]) -> std::io::Result<usize> {
     use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
     let borrowed: Vec<_> = passed.iter().map(AsFd::as_fd).collect();

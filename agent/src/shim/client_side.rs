@@ -1,4 +1,4 @@
-//! One connection to the shim, as the shim sees it.
+//! The shim's side of a client connection.
 
 use super::wire::{Answer, Attach, REQUEST_BYTES_MAX, Source};
 use rustix::io::Errno;
@@ -7,16 +7,16 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// What a connection is for.
+/// The current purpose of a connection.
 #[derive(Clone, Debug)]
 pub(super) enum Role {
-    /// Its request has not come, or is answered: it may send another.
+    /// Idle: the client may send a request.
     Asking,
-    /// For the container's end.
+    /// Waiting for the container to exit.
     Waiting,
-    /// For this exec's end.
+    /// Waiting for this exec to exit.
     WaitingForExec(String),
-    /// Carries a process's stdio: its number, and which streams.
+    /// Streaming stdio. Holds the process's session number and the selected streams.
     Streaming(u64, Attach),
 }
 
@@ -31,17 +31,16 @@ impl PartialEq for Role {
     }
 }
 
-/// A connection.
 pub(super) struct Client {
     pub(super) id: u64,
     pub(super) fd: OwnedFd,
     pub(super) role: Role,
-    /// Packets that its socket had no room for; while there are any, nothing
-    /// more is read from the process, so they stay few.
+    /// Packets that did not fit into the socket buffer. The queue stays short, because the
+    /// process's output is not read while it is non-empty.
     queue: VecDeque<Vec<u8>>,
     blocked_since: Option<Instant>,
     input_ended: bool,
-    /// To go once its queue is sent.
+    /// Close the connection once the queue is sent.
     closing: bool,
     dead: bool,
 }
@@ -66,7 +65,7 @@ impl Client {
         }
     }
 
-    /// Sends now or when there is room, in order.
+    /// Sends a packet, or queues it if the socket is full. Preserves order.
     pub(super) fn send(&mut self, packet: &[u8]) {
         if self.queue.is_empty() {
             match net::send(&self.fd, packet, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
@@ -94,7 +93,7 @@ impl Client {
         self.dead |= self.closing;
     }
 
-    /// A packet; 0 bytes at the end of what it sends; `None` for nothing now.
+    /// Receives a packet and returns its length: 0 at EOF, `None` if no packet is ready.
     pub(super) fn receive(&self, buffer: &mut [u8]) -> Option<usize> {
         match net::recv(&self.fd, buffer, RecvFlags::DONTWAIT) {
             Ok((length, _)) => Some(length),
@@ -103,9 +102,9 @@ impl Client {
         }
     }
 
-    /// A request, in memory of its own; empty at the end of what it sends.
+    /// Receives a request into a new buffer, which is empty at EOF.
     pub(super) fn receive_request(&self) -> Option<Vec<u8>> {
-        // The packet's whole length, without taking it.
+        // Peek at the packet's full length.
         let look = RecvFlags::DONTWAIT | RecvFlags::PEEK | RecvFlags::TRUNC;
         let length = match net::recv(&self.fd, &mut [0; 1][..], look) {
             Ok((_, length)) => length.min(REQUEST_BYTES_MAX),
@@ -123,7 +122,7 @@ impl Client {
         self.input_ended = true;
     }
 
-    /// Closes once all is sent.
+    /// Closes the connection after all queued packets are sent.
     pub(super) fn close(&mut self) {
         self.closing = true;
         self.flush();
@@ -147,7 +146,7 @@ impl Client {
             .map(|since| since.elapsed())
     }
 
-    /// Whether to listen for what it says beside stdin: a request, or its end.
+    /// Returns true if the connection should be polled for a request or EOF, and not for stdin.
     pub(super) fn is_asking(&self) -> bool {
         !matches!(self.role, Role::Streaming(..))
     }

@@ -1,15 +1,15 @@
-//! Device rules on cgroup version 2, which has no device controller: a small
-//! program that the kernel asks about every node that is opened or made.
+//! Device rules for cgroup v2, which has no device controller. The rules are compiled to an eBPF
+//! program that the kernel runs whenever a device node is opened or created.
 //!
-//! Without it a container, which may make nodes by Docker's default
-//! capabilities, could open the host's disks.
+//! Docker's default capabilities allow `mknod`, so without this program a container could open the
+//! host's disks.
 
 use super::{cgroup, kernel};
 use serde_json::Value;
 use std::path::Path;
 
-/// Attaches the rules of `spec` to the container's cgroup; between its
-/// creation and its start. A kernel without such programs is a warning.
+/// Attaches the device rules of `spec` to the container's cgroup. Call this between create and
+/// start. Returns a warning if the program cannot be attached.
 pub(super) fn confine(cgroup_path: &Path, spec: &Value) -> Option<String> {
     let rules = spec.pointer("/linux/resources/devices")?.as_array()?;
     let folder = cgroup::unified(cgroup_path)?;
@@ -24,7 +24,7 @@ pub(super) fn confine(cgroup_path: &Path, spec: &Value) -> Option<String> {
     })
 }
 
-/// Whether this kernel takes such programs.
+/// Returns true if the kernel accepts cgroup device programs.
 pub(super) fn is_supported() -> bool {
     kernel::load_device_program(&program(&[])).is_ok()
 }
@@ -36,17 +36,17 @@ const R4: u64 = 4;
 const R5: u64 = 5;
 const R6: u64 = 6;
 
-/// One eBPF instruction: code 8, destination 4, source 4, offset 16, immediate 32.
+/// Encodes an eBPF instruction. Bits: opcode 8, destination 4, source 4, offset 16, immediate 32.
 fn op(code: u64, to: u64, from: u64, offset: i16, immediate: i32) -> u64 {
     code | to << 8 | from << 12 | u64::from(offset as u16) << 16 | u64::from(immediate as u32) << 32
 }
 
-/// Load a word of the context (`struct bpf_cgroup_dev_ctx`).
+/// Encodes a 32-bit load from the context (`struct bpf_cgroup_dev_ctx`).
 fn load(to: u64, offset: i16) -> u64 {
     op(0x61, to, R1, offset, 0)
 }
 
-/// Jump when unequal to a number.
+/// Encodes a jump that is taken if `register` differs from `number`.
 fn unequal(register: u64, number: i32) -> u64 {
     op(0x55, register, 0, 0, number)
 }
@@ -55,8 +55,8 @@ fn is_jump(word: u64) -> bool {
     matches!(word & 0xff, 0x55 | 0x15)
 }
 
-/// Rules in order: of those that match, the last one wins, as in version 1;
-/// so the program asks them from the last to the first.
+/// Compiles the rules. The last matching rule wins, as in cgroup v1, so the program checks them in
+/// reverse order.
 fn program(rules: &[Value]) -> Vec<u64> {
     // access_type: type in the lower half, access in the upper.
     let mut code = vec![
@@ -72,8 +72,7 @@ fn program(rules: &[Value]) -> Vec<u64> {
         let asks = block.iter().any(|word| is_jump(*word));
         code.extend(block);
         if !asks {
-            // It answers for everything: the verifier refuses code that can
-            // never be reached.
+            // This rule matches everything, and the verifier rejects unreachable code.
             return code;
         }
     }
@@ -105,7 +104,7 @@ fn block(rule: &Value) -> Vec<u64> {
         .sum();
     let allow = rule.get("allow").and_then(Value::as_bool) == Some(true);
     if mask != 7 {
-        // An allowance must cover all that is asked; a denial any of it.
+        // An allow rule must cover all requested access bits; a deny rule matches on any.
         code.push(op(0xbf, R6, R3, 0, 0));
         if allow {
             code.push(op(0x57, R6, 0, 0, !mask));
@@ -123,7 +122,7 @@ fn block(rule: &Value) -> Vec<u64> {
     }
     code.push(op(0xb7, 0, 0, 0, i32::from(allow)));
     code.push(op(0x95, 0, 0, 0, 0));
-    // Every conditional jump so far leaves the block.
+    // Point every conditional jump at the end of the block.
     let length = code.len();
     for (at, instruction) in code.iter_mut().enumerate() {
         if is_jump(*instruction) {
@@ -138,7 +137,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The kernel's reading, for the instructions used here.
+    /// Interprets the eBPF instructions that this module emits.
     fn run(code: &[u64], kind: u64, access: u64, major: u64, minor: u64) -> bool {
         let context = [access << 16 | kind, major, minor];
         let mut registers = [0_u64; 7];
@@ -187,9 +186,9 @@ mod tests {
         assert!(run(&all, BLOCK, 7, 8, 1));
     }
 
-    /// The kernel takes the program; needs root and a version 2 mount.
+    /// Needs root and a cgroup v2 mount.
     #[test]
-    fn the_kernel_accepts_it() {
+    fn the_kernel_accepts_the_device_program() {
         crate::require_root();
         let root = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]
             .into_iter()

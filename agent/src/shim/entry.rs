@@ -1,5 +1,5 @@
-//! Where the binary becomes a shim, or a container's tiny init: before any
-//! thread exists.
+//! Entry point of the binary when it runs as a shim or as a container's init. Runs before any
+//! thread is created.
 
 use super::client::PASSED_MAX;
 use super::kernel::{self, Fork};
@@ -16,18 +16,18 @@ use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// The tiny init's name in a container; the binary knows itself by it.
+/// File name of the init in a container. The binary runs as init when called by this name.
 pub(crate) const INIT_NAME: &str = "docker-init";
 
-/// What this process runs, whatever became of its name.
+/// Path of the running executable. It works even after the file was replaced or deleted.
 const OWN_BINARY: &str = "/proc/self/exe";
 
-/// The shim is the last that the kernel should kill for memory: whoever
-/// watches over a container must survive it.
+/// Makes the shim the OOM killer's last choice, because it must outlive its container.
 const OOM_SCORE: &str = "-999";
 
-/// The life of a shim. `args` are all of the process's arguments. The launch
-/// on fd 0 is read with `recvmsg`: its first byte may carry the connections of
+/// Runs the shim. `args` is the full argument vector.
+///
+/// The launch is read from fd 0 with `recvmsg`, because its first byte may carry the connections of
 /// clients that attached before the start ([`super::wire::Launch::waiting`]).
 pub(crate) fn main(args: &[OsString]) -> ! {
     let called = args.first().and_then(|path| Path::new(path).file_name());
@@ -36,15 +36,15 @@ pub(crate) fn main(args: &[OsString]) -> ! {
         init::run(rest.strip_prefix(&[OsString::from("--")]).unwrap_or(rest));
     }
     files::restore();
-    // The agent waits for this process only: the shim is nobody's child, so
-    // that no agent ever has to reap it.
+    // Fork and let the parent exit. The agent waits only for the parent and never has to reap the
+    // shim.
     match kernel::fork() {
         Ok(Fork::Child) => {}
         Ok(Fork::Parent(_)) => kernel::exit_now(0),
         Err(_) => kernel::exit_now(1),
     }
     kernel::close_from(3);
-    // Else it is called `exe`, after the path by which it was started.
+    // Otherwise the process is named `exe`, after `/proc/self/exe`.
     let _ = rustix::thread::set_name(c"skep-shim");
     super::home::enter();
     let _ = rustix::process::setsid();
@@ -61,7 +61,7 @@ pub(crate) fn main(args: &[OsString]) -> ! {
     match begin(&launch) {
         Ok((mut monitor, started)) => {
             let waiting = launch.waiting.len().min(WAITING_MAX).min(connections.len());
-            // Kept open, and never used here.
+            // The remaining sockets are only held open for the agent.
             std::mem::forget(connections.split_off(waiting));
             monitor.attach_waiting(&launch.waiting, connections);
             answer(&Answer::Started(started));
@@ -76,8 +76,8 @@ pub(crate) fn main(args: &[OsString]) -> ! {
     }
 }
 
-/// The launch, the connections of those who wait for it, and behind them the
-/// sockets that are to be kept.
+/// Reads the launch and its descriptors: first the waiting clients' connections, then the sockets
+/// to hold open.
 fn read_launch() -> Option<(Launch, Vec<OwnedFd>)> {
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
     let mut bytes = Vec::new();
@@ -105,8 +105,8 @@ fn read_launch() -> Option<(Launch, Vec<OwnedFd>)> {
     Some((postcard::from_bytes(&bytes).ok()?, connections))
 }
 
-/// Answers the launch and gives fd 0 to /dev/null: the agent reads to the end
-/// of file.
+/// Sends the response to the launch, then redirects fd 0 to /dev/null, because the agent reads
+/// until EOF.
 fn answer(answer: &Answer) {
     let bytes = postcard::to_allocvec(answer).unwrap_or_default();
     if let Ok(socket) = rustix::io::dup(rustix::stdio::stdin()) {
@@ -125,8 +125,8 @@ fn failure(what: &str, error: impl std::fmt::Display) -> Failure {
     }
 }
 
-/// This binary as a mount; `None` when an upgrade has taken its name away,
-/// for the kernel binds nothing that has no name.
+/// Returns a detached bind mount of this binary. Returns `None` if an upgrade has unlinked it,
+/// because the kernel cannot bind-mount a deleted file.
 fn own_binary() -> std::io::Result<Option<OwnedFd>> {
     use rustix::mount::OpenTreeFlags;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
@@ -136,8 +136,8 @@ fn own_binary() -> std::io::Result<Option<OwnedFd>> {
     }
 }
 
-/// Binds the container's init to its place. Without the mount it is a copy
-/// beside the container's other files: the run folder may be `noexec`.
+/// Bind-mounts the init binary at `at`. If `binary` is `None`, mounts a copy in the task directory,
+/// because the run directory may be `noexec`.
 fn place_init(binary: Option<&OwnedFd>, launch: &Launch, at: &Path) -> std::io::Result<()> {
     std::fs::File::create(at)?;
     let Some(binary) = binary else {
@@ -155,16 +155,16 @@ fn place_init(binary: Option<&OwnedFd>, launch: &Launch, at: &Path) -> std::io::
     )?)
 }
 
-/// Makes the container. On failure nothing of it runs.
+/// Creates and starts the container. After a failure none of its processes run.
 fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     let bundle = Bundle::of(launch);
     let late = binds::take_late(&launch.inputs).map_err(|e| failure("bind mounts", e))?;
     let prepare = || -> std::io::Result<OwnedFd> {
         std::fs::create_dir_all(&bundle.0)?;
         let init = launch.inputs.create.host.init == Some(true);
-        // Taken while still in the mount namespace that the binary came from.
+        // This must happen in the mount namespace that contains the binary.
         let binary = init.then(own_binary).transpose()?;
-        // Own mounts, seen by nobody; the host's still come in (slave).
+        // Use a slave mount namespace: host mounts propagate in, ours do not propagate out.
         kernel::own_mounts()?;
         let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
         rustix::mount::mount_change("/", flags)?;
@@ -212,7 +212,7 @@ fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     Ok((monitor, started))
 }
 
-/// What a failed start left.
+/// Cleans up after a failed start.
 fn clean_up(launch: &Launch) {
     let bundle = Bundle::of(launch);
     let _ = cgroup::sweep(&launch.inputs.cgroup_path);
@@ -222,8 +222,8 @@ fn clean_up(launch: &Launch) {
     let _ = std::fs::remove_file(launch.run_dir.join(format!("{}.sock", launch.id)));
 }
 
-/// Takes away what a shim left in the run folder that was killed, and is gone:
-/// the container's next start would be refused for it. Its mounts went with it.
+/// Removes the bundle and socket that a killed shim left in the run directory, which would block
+/// the container's next start. The shim's mounts vanished with its namespace.
 pub(crate) fn forget(run_dir: &Path, id: &str) {
     Bundle(run_dir.join(id)).remove();
     let _ = std::fs::remove_file(run_dir.join(format!("{id}.sock")));

@@ -1,10 +1,9 @@
-//! The last steps before a container's process becomes the user's program:
-//! finding it, installing the filter, giving back the lent capability.
+//! The last steps before a container's process executes the user's program: resolve the program,
+//! install the seccomp filter and drop the temporary capability.
 //!
-//! libcontainer calls this in the new process, inside all its namespaces, with
-//! the user's identity: what cannot be found or executed here cannot by the
-//! user. Its own filter code is compiled out (it needs a C library), and
-//! would start the container unconfined with nothing but a warning.
+//! libcontainer calls this in the new process, inside all its namespaces and as the container's
+//! user, so permission checks apply to that user. libcontainer's own seccomp support needs a C
+//! library and is compiled out; it would only log a warning and start the container unconfined.
 
 use super::kernel;
 use super::verdict::Verdict;
@@ -18,13 +17,13 @@ use std::collections::HashMap;
 use std::ffi::CString;
 use std::path::PathBuf;
 
-/// What Docker's daemon puts before a reason, and runc before its own.
+/// The prefixes that dockerd and runc put before the reason for a failed start.
 const CREATE_PREFIX: &str = "failed to create task for container: failed to create shim task: \
                              OCI runtime create failed: unable to start container process: ";
 const EXEC_PREFIX: &str =
     "OCI runtime exec failed: exec failed: unable to start container process: ";
 
-/// The wording of a start that failed.
+/// Formats a start failure as Docker does. `tenant` is true for an exec.
 pub(super) fn start_failure(tenant: bool, exit_code: i32, reason: &str) -> Failure {
     let prefix = if tenant { EXEC_PREFIX } else { CREATE_PREFIX };
     Failure {
@@ -33,14 +32,14 @@ pub(super) fn start_failure(tenant: bool, exit_code: i32, reason: &str) -> Failu
     }
 }
 
-/// Starts the program under a filter.
+/// A libcontainer executor that starts the program under a seccomp filter.
 #[derive(Clone)]
 pub(super) struct Confined {
-    /// Empty: unconfined.
+    /// The seccomp filter. Empty means unconfined.
     pub(super) filter: Vec<Instruction>,
-    /// What the process keeps.
+    /// Bit mask of the capabilities that the process keeps.
     pub(super) capabilities: u64,
-    /// Whether CAP_SYS_ADMIN was lent for the filter.
+    /// Whether CAP_SYS_ADMIN was added temporarily to install the filter.
     pub(super) lent: bool,
     pub(super) tenant: bool,
     /// A working directory that did not exist yet when libcontainer changed directory.
@@ -60,7 +59,7 @@ impl Executor for Confined {
         }
     }
 
-    /// The environment goes with `execve`, in its own order.
+    /// Does nothing: the environment is passed to `execve`, which preserves its order.
     fn setup_envs(&self, _: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
         Ok(())
     }
@@ -89,14 +88,14 @@ impl Executor for Confined {
                 .map_err(|e| fail(format!("error dropping capabilities: {e}")))?;
         }
         let error = kernel::execute(&program, &args, &env);
-        // As runc: the container has started, and its program could not.
+        // As in runc, the container counts as started even though `execve` failed.
         let reason = reason(&error);
         eprintln!("exec {}: {reason}", path.display());
         kernel::exit_now(255)
     }
 }
 
-/// The system's words without Rust's "(os error 8)".
+/// Returns the OS error text in lower case, without Rust's "(os error 8)" suffix.
 pub(super) fn reason(error: &std::io::Error) -> String {
     let text = error.to_string();
     let bare = text.split(" (os error").next().unwrap_or_default();
@@ -113,8 +112,8 @@ fn env(spec: &Spec) -> Vec<String> {
     process.and_then(|p| p.env().clone()).unwrap_or_default()
 }
 
-/// Looks the program up as the user would, with Go's words for what goes
-/// wrong, since those are the ones that Docker shows; and Docker's exit code.
+/// Resolves the program as the container's user. On failure, returns Docker's exit code and Go's
+/// error text, which is what Docker shows.
 fn find(spec: &Spec) -> Result<PathBuf, (i32, String)> {
     use rustix::fs::{Access, access};
     let args = args(spec);

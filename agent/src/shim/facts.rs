@@ -1,5 +1,5 @@
-//! What the runtime spec needs to know of this machine and of the image, read
-//! at the moment of the start.
+//! Reads the properties of the host and the image that the OCI runtime spec depends on, at the time
+//! of the start.
 
 use super::executor::reason;
 use super::rootfs::open_below;
@@ -13,10 +13,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Bytes of an /etc/passwd or /etc/group that are looked at.
+/// Maximum number of bytes read from /etc/passwd or /etc/group.
 const ACCOUNTS_BYTES_MAX: u64 = 1 << 20;
 
-/// Devices of one folder that is given to a container, or of all of /dev.
+/// Maximum number of devices collected from a mapped directory or from /dev.
 const DEVICES_MAX: usize = 1024;
 
 /// Gathers the facts for a container whose root is mounted at `root`.
@@ -39,9 +39,8 @@ pub(super) fn gather(inputs: &Inputs, root: &Path, init: PathBuf) -> std::io::Re
     })
 }
 
-/// The text of a file in the container; links are the container's, not ours.
-/// Only a file is opened: an image may have a device of the node's there, and
-/// some do things when they are.
+/// Reads a file in the container, resolving symlinks inside `root`. Opens only regular files: the
+/// image may have a device node at that path, and opening some devices has side effects.
 pub(super) fn read_inside(root: &Path, path: &str) -> String {
     let mut bytes = Vec::new();
     let open = || -> std::io::Result<std::fs::File> {
@@ -57,7 +56,7 @@ pub(super) fn read_inside(root: &Path, path: &str) -> String {
     if let Ok(file) = open() {
         let _ = file.take(ACCOUNTS_BYTES_MAX).read_to_end(&mut bytes);
     }
-    // A full name may be in Latin-1.
+    // A user's full name may be in Latin-1.
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -88,7 +87,7 @@ pub(super) fn make_folder(root: &Path, path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Whether a process could begin in this folder of the container's root.
+/// Checks that `path` is a directory in the container's root file system.
 pub(super) fn find_folder(root: &Path, path: &Path) -> std::io::Result<()> {
     let whole = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY;
@@ -96,8 +95,8 @@ pub(super) fn find_folder(root: &Path, path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The file of a sysctl that was asked for and that this kernel does not have.
-/// A container's interfaces have some of their own: any other goes before those.
+/// Returns the path of a requested sysctl that this kernel lacks. Per-interface sysctls are chosen
+/// last, because they may exist only in the container.
 pub(super) fn unknown_sysctl(host: &HostConfig) -> Option<PathBuf> {
     let file = |name: &String| Path::new("/proc/sys").join(name.replace('.', "/"));
     let unknown = host.sysctls.keys().map(file).filter(|file| !file.exists());
@@ -135,13 +134,13 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
             return Err(no_device(from, why));
         }
     }
-    // A privileged container has them all, and every one a few: once is enough.
+    // Drop duplicates: every container has the default devices, and a privileged one has all.
     let mut paths: BTreeSet<PathBuf> = DEFAULT_DEVICES
         .iter()
         .map(|name| Path::new("/dev").join(name))
         .collect();
     found.retain(|of| paths.insert(of.path.clone()));
-    // Throttles and weights name devices that the container may not have.
+    // Throttles and weights may name devices that are not mapped into the container.
     let throttled = host
         .blkio_device_read_bps
         .iter()
@@ -183,7 +182,7 @@ fn device(host: &Path, path: &Path, permissions: &str) -> Option<Device> {
     })
 }
 
-/// All device nodes below a folder, without what a container has of its own.
+/// Collects the device nodes below `folder`, except those that every container gets anyway.
 fn walk(folder: &Path, target: &Path, permissions: &str, found: &mut Vec<Device>) {
     const OWN: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
     let Ok(entries) = std::fs::read_dir(folder) else {

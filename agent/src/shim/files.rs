@@ -1,22 +1,21 @@
-//! How many files may be open at once.
+//! Manages the open file limit (`RLIMIT_NOFILE`).
 //!
-//! The agent has one for each node that it talks to and for each client, and
-//! takes all that the system lets it have: with the usual 1024 a swarm of a
-//! thousand nodes leaves its leader none for its own log. Containers get what
-//! the agent was started with, for some programs go through every number that
-//! is allowed.
+//! The agent needs a descriptor for each peer node and each client, so it raises its soft limit to
+//! the hard limit. With the usual 1024, the leader of 1000 nodes could not open its own log.
+//! Containers get the agent's original limit, because some programs iterate over every possible
+//! descriptor.
 
 use rustix::io;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::OnceLock;
 
-/// Tells a shim what the agent was started with.
+/// Environment variable that passes the agent's original limit to a shim.
 const VARIABLE: &str = "SKEP_OPEN_FILES";
 
-/// What the agent was started with, if it has more since.
+/// The agent's original soft limit. Set only if the limit was raised.
 static INHERITED: OnceLock<u64> = OnceLock::new();
 
-/// Takes all that there may be, for the agent.
+/// Raises the agent's soft limit to the hard limit.
 pub(crate) fn raise() {
     let limit = getrlimit(Resource::Nofile);
     let Some(inherited) = limit.current.filter(|_| limit.current != limit.maximum) else {
@@ -30,17 +29,17 @@ pub(crate) fn raise() {
     }
 }
 
-/// For the environment of a shim that is started.
+/// Returns the environment variable for a new shim, if the limit was raised.
 pub(super) fn inherited() -> Option<(&'static str, String)> {
     let inherited = INHERITED.get()?;
     Some((VARIABLE, inherited.to_string()))
 }
 
-/// Takes what the agent was started with, for a shim.
+/// Restores the agent's original limit in a shim.
 pub(super) fn restore() {
     let told = std::env::var(VARIABLE).ok();
     if let Some(inherited) = told.and_then(|text| text.parse().ok()) {
-        // More than before does no harm.
+        // On failure the higher limit stays, which is harmless.
         let _ = set(Some(inherited));
     }
 }

@@ -1,9 +1,9 @@
-//! Sockets that a shim keeps open for the agent, so that what comes while no
-//! agent runs waits in them.
+//! Sockets that a shim holds open for the agent, so that packets and connections queue up while the
+//! agent is down.
 //!
-//! Invariant: the shim never uses them; it only has them, until it ends with
-//! its container. The agent finds them among the shim's descriptors: there is
-//! nothing to ask, and a shim of any age will do.
+//! Invariant: the shim never uses these sockets; it only keeps them open until its container exits.
+//! The agent copies them from the shim's descriptor table. That needs no request, so it works with
+//! any shim version.
 
 use super::Shim;
 use super::client::dial;
@@ -14,16 +14,16 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// A container's resolver has one for UDP and one for TCP.
+/// A container's DNS resolver has one UDP socket and one TCP socket.
 const RESOLVER_MAX: usize = 2;
-/// Sockets that one shim keeps at most: the resolver's, and the API's.
+/// Maximum number of sockets per shim: those of the resolver, plus the API socket.
 pub(super) const HELD_MAX: usize = RESOLVER_MAX + 1;
-/// Descriptors looked through: a shim has some ten, and two more a client.
+/// Maximum number of descriptors to scan. A shim has about ten, plus two per client.
 const DESCRIPTORS_MAX: usize = 1024;
 
 impl Shim {
-    /// The internet sockets that it holds; none where it was given none, or
-    /// the kernel (before 5.6) lets nobody have them. Blocks for a moment.
+    /// Returns the IPv4 sockets that the shim holds. Returns none on kernels before 5.6, which lack
+    /// `pidfd_getfd`. Blocks briefly.
     pub(crate) fn held(&self) -> Vec<OwnedFd> {
         let control = self.dial().ok();
         let held = control.map(|control| of_shim(&control, RESOLVER_MAX, is_internet));
@@ -31,8 +31,8 @@ impl Shim {
     }
 }
 
-/// The listening unix sockets that the shims of `run_dir` were given: each once,
-/// however many hold it. Blocks for a moment.
+/// Returns the listening Unix sockets held by the shims in `run_dir`, without duplicates. Blocks
+/// briefly.
 pub(crate) fn held_listeners(run_dir: &Path) -> Vec<UnixListener> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(run_dir).into_iter().flatten().flatten() {
@@ -50,18 +50,18 @@ pub(crate) fn held_listeners(run_dir: &Path) -> Vec<UnixListener> {
     found.into_values().map(UnixListener::from).collect()
 }
 
-/// Another descriptor of a socket of this process, had in the way in which the
-/// next agent gets one from a shim.
+/// Duplicates one of this process's sockets with `pidfd_getfd`, as the next agent would get it from
+/// a shim.
 ///
 /// # Errors
-/// Where the kernel has no such way: a shim would hold the socket for nobody.
+/// The kernel does not support this, so passing the socket to a shim would be useless.
 pub(crate) fn as_if_held(socket: &impl AsRawFd) -> std::io::Result<OwnedFd> {
     let own = pidfd_open(getpid(), PidfdFlags::empty())?;
     let number = socket.as_raw_fd();
     Ok(pidfd_getfd(own, number, PidfdGetfdFlags::empty())?)
 }
 
-/// Up to `max` sockets of the shim at the other end of `control`.
+/// Returns up to `max` matching sockets of the shim at the other end of `control`.
 fn of_shim(control: &OwnedFd, max: usize, is_wanted: fn(&OwnedFd) -> bool) -> Vec<OwnedFd> {
     let shim = sockopt::socket_peercred(control).ok();
     let held = shim.and_then(|shim| of_process(shim.pid, max, is_wanted).ok());
@@ -102,8 +102,8 @@ fn is_internet(socket: &OwnedFd) -> bool {
     address.is_ok_and(|address| address.address_family() == AddressFamily::INET)
 }
 
-/// Whether it listens, and was bound by its whole path: a shim binds its own by
-/// their bare names.
+/// Returns true for a listening stream socket bound to an absolute path. A shim binds its own
+/// sockets to relative names.
 fn is_given_listener(socket: &OwnedFd) -> bool {
     let listens = sockopt::socket_acceptconn(socket) == Ok(true)
         && sockopt::socket_type(socket) == Ok(SocketType::STREAM);

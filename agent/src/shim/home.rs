@@ -7,12 +7,12 @@ use super::cgroup;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Tells a shim which cgroup to join.
+/// Environment variable that names the cgroup for a shim to join.
 const VARIABLE: &str = "SKEP_SHIM_CGROUP";
 
 static HOME: OnceLock<PathBuf> = OnceLock::new();
 
-/// Has shims live in `PARENT/shims`, if systemd runs the agent on cgroup v2.
+/// Selects `PARENT/shims` as the shims' cgroup, if systemd runs the agent on cgroup v2.
 pub(crate) fn choose(parent: &str) {
     if std::env::var_os("INVOCATION_ID").is_some()
         && let Some(home) = cgroup::unified(&Path::new(parent).join("shims"))
@@ -26,7 +26,7 @@ pub(super) fn variable() -> Option<(&'static str, &'static PathBuf)> {
     HOME.get().map(|home| (VARIABLE, home))
 }
 
-/// Moves the calling shim there. If that fails, it works where it is.
+/// Moves the calling shim into that cgroup. On failure it stays in its current one.
 pub(super) fn enter() {
     if let Some(home) = std::env::var_os(VARIABLE).map(PathBuf::from) {
         let _ = std::fs::create_dir_all(&home)

@@ -1,5 +1,5 @@
-//! The tiny first process of a container that asked for one (`--init`): passes
-//! signals on to its child, reaps whatever is orphaned, ends as its child does.
+//! A minimal init for containers started with `--init`. It forwards signals to its child, reaps
+//! orphans and exits with the child's status.
 
 use super::executor::reason;
 use super::kernel::{self, Fork};
@@ -10,7 +10,7 @@ const SHELL: &std::ffi::CStr = c"/bin/sh";
 /// Where `execvp` looks when `PATH` is not set.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
 
-/// Runs `command`; `docker-init -- COMMAND…`.
+/// Runs `command`. Invoked as `docker-init -- COMMAND…`.
 pub(super) fn run(command: &[OsString]) -> ! {
     let fail = |why: &str, code: i32| -> ! {
         eprintln!("docker-init: {why}");
@@ -24,8 +24,8 @@ pub(super) fn run(command: &[OsString]) -> ! {
         Err(e) => fail(&e.to_string(), 1),
         Ok(Fork::Child) => {
             kernel::reset_signals();
-            // A session's terminal goes to the child's own process group, so
-            // that Ctrl-C reaches the command and not its init.
+            // Make the child the terminal's foreground process group, so that Ctrl-C reaches the
+            // command and not the init.
             let _ = rustix::process::setpgid(None, None);
             if let Ok(own) = rustix::process::getpgid(None) {
                 let _ = rustix::termios::tcsetpgrp(rustix::stdio::stdin(), own);
@@ -62,7 +62,7 @@ pub(super) fn run(command: &[OsString]) -> ! {
     }
 }
 
-/// The program's path, looked up as a shell does.
+/// Resolves `program` through `PATH`, as a shell does.
 fn find(program: &OsString) -> CString {
     let text = |bytes: &[u8]| CString::new(bytes).unwrap_or_default();
     if program.as_bytes().contains(&b'/') {
@@ -73,7 +73,7 @@ fn find(program: &OsString) -> CString {
     let files: Vec<_> = paths.filter(|path| path.is_file()).collect();
     let can_run =
         |path: &&std::path::PathBuf| rustix::fs::access(*path, rustix::fs::Access::EXEC_OK).is_ok();
-    // One that is not executable gives "permission denied"; no path gives "no such file".
+    // A non-executable match gives "permission denied"; an empty path gives "no such file".
     let found = files.iter().find(can_run).or(files.first());
     found.map_or_else(CString::default, |path| text(path.as_os_str().as_bytes()))
 }
@@ -92,7 +92,7 @@ fn watch(child: i32, signals: &libc::sigset_t) -> ! {
     // tini's switch for signalling the child's whole process group.
     let to_group = std::env::var_os("TINI_KILL_PROCESS_GROUP").is_some();
     loop {
-        // SAFETY: the set is initialised and the information is not asked for.
+        // SAFETY: the set is initialised, and the info pointer may be null.
         let signal = unsafe { libc::sigwaitinfo(signals, std::ptr::null_mut()) };
         if signal == libc::SIGCHLD {
             reap(child);
@@ -103,7 +103,7 @@ fn watch(child: i32, signals: &libc::sigset_t) -> ! {
     }
 }
 
-/// Reaps all there is; ends when the command itself is among them.
+/// Reaps all exited children. Exits if `child` is one of them.
 fn reap(child: i32) {
     use rustix::process::{WaitOptions, wait};
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
@@ -120,7 +120,7 @@ mod tests {
     use std::os::unix::process::{CommandExt, ExitStatusExt};
     use std::process::{Command, Stdio};
 
-    /// This test binary under the init's name (see `tests::BECOME_SHIM`).
+    /// Returns a command that runs this test binary as the init (see `tests::BECOME_SHIM`).
     fn init(script: &str) -> Command {
         let mut command = Command::new("/proc/self/exe");
         command
@@ -130,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_as_its_child_does() {
+    fn exits_with_the_status_of_its_child() {
         assert_eq!(init("exit 7").status().unwrap().code(), Some(7));
         assert_eq!(init("kill -9 $$").status().unwrap().code(), Some(137));
     }
 
     #[test]
-    fn signals_are_passed_on() {
+    fn forwards_signals_to_its_child() {
         let script = "trap 'exit 5' TERM; echo ready; while :; do sleep 0.01; done";
         let mut child = init(script).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();

@@ -11,8 +11,8 @@ pub(super) enum Fork {
     Parent(i32),
 }
 
-/// Forks. Only ever called while the process has one thread, so that the
-/// child may go on as if nothing had happened.
+/// Forks. Must be called only while the process is single-threaded, so that the child can safely
+/// run arbitrary code.
 pub(super) fn fork() -> Result<Fork> {
     // SAFETY: the shim has a single thread: no lock can be held by another.
     match unsafe { libc::fork() } {
@@ -22,7 +22,7 @@ pub(super) fn fork() -> Result<Fork> {
     }
 }
 
-/// Ends the process at once: no destructors, no exit handlers.
+/// Exits immediately, without running destructors or exit handlers.
 pub(super) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit has no preconditions and does not return.
     unsafe { libc::_exit(code) }
@@ -42,14 +42,14 @@ pub(super) fn close_from(first: u32) {
     }
 }
 
-/// A mount namespace of this process's own.
+/// Moves this process into a new mount namespace.
 pub(super) fn own_mounts() -> Result<()> {
     // SAFETY: a new mount namespace shares no memory or descriptors; the
     // process has one thread.
     Ok(unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?)
 }
 
-/// Makes a tree of mounts read-only, all the way down.
+/// Makes a mount tree read-only, recursively.
 pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
     // The kernel's `struct mount_attr`: attributes to set, to clear, propagation
     // and user namespace. 1 is `MOUNT_ATTR_RDONLY`.
@@ -58,7 +58,7 @@ pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
         std::os::fd::AsRawFd::as_raw_fd(tree),
         libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
     );
-    // SAFETY: the path and the attributes outlive the call, and the size is theirs.
+    // SAFETY: the path and the attributes outlive the call, and the size matches.
     let done = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -76,12 +76,12 @@ pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
     }
 }
 
-/// Blocks SIGCHLD and returns a descriptor that tells of it.
+/// Blocks SIGCHLD and returns a signalfd for it. Also ignores SIGPIPE.
 pub(super) fn watch_children() -> Result<OwnedFd> {
     // SAFETY: the set is initialised by sigemptyset before it is used, and a
     // descriptor that signalfd returns is ours alone.
     unsafe {
-        // A container that closes its stdin must not end its shim.
+        // A container that closes its stdin must not kill the shim.
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
         let mut set = std::mem::zeroed();
         libc::sigemptyset(&mut set);
@@ -96,9 +96,8 @@ pub(super) fn watch_children() -> Result<OwnedFd> {
     }
 }
 
-/// Gives signals back their defaults: what a container's process expects.
-/// The Rust runtime ignores SIGPIPE, the shim blocks SIGCHLD, and both would
-/// be inherited.
+/// Resets signal dispositions and the signal mask for a container's process. It would otherwise
+/// inherit the ignored SIGPIPE (Rust runtime) and the blocked SIGCHLD (shim).
 pub(super) fn reset_signals() {
     // SAFETY: setting default dispositions and an empty mask is always valid.
     unsafe {
@@ -113,7 +112,7 @@ pub(super) fn reset_signals() {
     }
 }
 
-/// Sends `signal`; a process that is gone is no failure.
+/// Sends `signal` to `pid`. Succeeds if the process no longer exists.
 pub(super) fn kill(pid: i32, signal: i32) -> Result<()> {
     // SAFETY: kill takes plain numbers.
     if unsafe { libc::kill(pid, signal) } == 0 {
@@ -126,7 +125,7 @@ pub(super) fn kill(pid: i32, signal: i32) -> Result<()> {
     }
 }
 
-/// Replaces the process. Returns only when it could not.
+/// Calls `execve`. Returns only on failure.
 pub(super) fn execute(path: &CStr, args: &[CString], env: &[CString]) -> Error {
     let pointers = |list: &[CString]| -> Vec<*const libc::c_char> {
         let ends = std::iter::once(std::ptr::null());
@@ -138,7 +137,7 @@ pub(super) fn execute(path: &CStr, args: &[CString], env: &[CString]) -> Error {
     Error::last_os_error()
 }
 
-/// Installs a system call filter on this process, for good.
+/// Installs a seccomp filter on this process. It cannot be removed.
 pub(super) fn install_filter(program: &[Instruction]) -> Result<()> {
     let length = u16::try_from(program.len()).map_err(Error::other)?;
     let header = libc::sock_fprog {
@@ -165,14 +164,15 @@ pub(super) fn set_capabilities(bits: u64) -> Result<()> {
     Ok(rustix::thread::set_capabilities(None, sets)?)
 }
 
-/// The device number's halves.
+/// Returns the major and minor numbers of a device.
 pub(super) fn device_numbers(device: u64) -> (u32, u32) {
     (rustix::fs::major(device), rustix::fs::minor(device))
 }
 
-/// Loads a device program. Kernels before 5.11 count it as locked memory, all
-/// of root's together: the usual limit has room for some sixteen containers,
-/// and is lifted for the call.
+/// Loads a cgroup device program.
+///
+/// Kernels before 5.11 charge it to root's total locked memory, and the usual `RLIMIT_MEMLOCK` fits
+/// only about 16 containers. The limit is therefore lifted during the call.
 pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     #[repr(C)]
@@ -205,9 +205,8 @@ pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
         maximum: None,
     };
     let _ = setrlimit(Resource::Memlock, lifted);
-    // SAFETY: the attributes have the kernel's layout, shorter than its own
-    // (the rest counts as zero), and all they point to outlives the call; the
-    // descriptor that it returns is ours alone.
+    // SAFETY: `load` is a prefix of the kernel's struct (the rest is treated as zero), and
+    // everything it points to outlives the call. We own the returned descriptor.
     let loaded = unsafe {
         match libc::syscall(libc::SYS_bpf, LOAD, &load, size_of::<Load>()) {
             fd if fd < 0 => Err(Error::last_os_error()),
@@ -218,7 +217,7 @@ pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
     loaded
 }
 
-/// Loads a device program and attaches it to a cgroup of version 2.
+/// Loads a device program and attaches it to a v2 cgroup.
 pub(super) fn attach_device_program(cgroup: &OwnedFd, program: &[u64]) -> Result<()> {
     #[repr(C)]
     #[derive(Default)]
@@ -231,7 +230,7 @@ pub(super) fn attach_device_program(cgroup: &OwnedFd, program: &[u64]) -> Result
     const ATTACH: libc::c_int = 8;
     /// BPF_CGROUP_DEVICE.
     const KIND: u32 = 6;
-    /// Beside what the host itself may have put above: both must allow.
+    /// BPF_F_ALLOW_MULTI: programs of ancestor cgroups also run, and all must allow access.
     const MULTI: u32 = 2;
     let loaded = load_device_program(program)?;
     let attach = Attach {
