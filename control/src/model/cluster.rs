@@ -1,8 +1,8 @@
-//! The cluster object: defaults and policies for everything in it.
+//! The cluster object: cluster-wide defaults, policies, join tokens and CA material.
 
 use super::*;
 
-/// Docker's 5 s between two heartbeats of a node.
+/// Docker's default interval between a node's heartbeats: 5 s.
 pub const HEARTBEAT_NANOS: i64 = 5 * SECOND;
 /// Heartbeats that a node may miss, as in Docker.
 const HEARTBEATS_MISSED: u64 = 3;
@@ -10,7 +10,7 @@ const HEARTBEATS_MISSED: u64 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct OrchestrationConfig {
-    /// Finished tasks kept a slot; `None` is Docker's 5.
+    /// Number of finished tasks kept per slot. `None` means Docker's default of 5.
     pub task_history_retention_limit: Option<i64>,
 }
 
@@ -66,7 +66,7 @@ pub struct TaskDefaults {
     pub log_driver: Option<Driver>,
 }
 
-/// What the operator wants of the cluster as a whole.
+/// Cluster-wide settings chosen by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ClusterSpec {
@@ -81,7 +81,7 @@ pub struct ClusterSpec {
     pub encryption_config: EncryptionConfig,
 }
 
-/// The cluster as it is kept.
+/// The cluster object as stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
@@ -96,31 +96,30 @@ pub struct Cluster {
     pub manager_token: String,
     /// The cluster CA's certificate, PEM.
     pub ca_cert_pem: String,
-    /// The cluster CA's key, PEM; never leaves the replicated state. Empty where only
-    /// external CAs have it.
+    /// The cluster CA's private key, PEM. Never leaves the replicated state. Empty if only external
+    /// CAs hold the key.
     pub ca_key_pem: String,
-    /// Certificates of the authorities before, PEM, youngest first: trusted
-    /// until every node has one of the new authority's.
+    /// Certificates of previous CAs, PEM, newest first. They stay trusted until every node has a
+    /// certificate from the new CA.
     pub ca_certs_retiring: Vec<String>,
-    /// Each authority's subject and key as the one before it signed them, PEM,
-    /// youngest first: who knows only a retiring authority believes the next by
-    /// them. None when no authority is retiring.
+    /// Cross-signed certificates, PEM, newest first: each CA's subject and key, signed by the
+    /// previous CA. They let a node that trusts only a retiring CA verify the next one. Empty when
+    /// no CA is retiring.
     pub ca_crosses_pem: Vec<String>,
 }
 
 impl Cluster {
-    /// Certificates of everyone whose signature holds, the one who signs now
-    /// first.
+    /// Returns the certificates of all trusted CAs, starting with the current signing CA.
     pub fn ca_certs_pem(&self) -> Vec<String> {
         let now = std::iter::once(&self.ca_cert_pem).filter(|pem| !pem.is_empty());
         now.chain(&self.ca_certs_retiring).cloned().collect()
     }
-    /// A rotation of the authority is under way.
+    /// Returns true while a CA rotation is in progress.
     pub fn is_rotating_ca(&self) -> bool {
         !self.ca_certs_retiring.is_empty()
     }
-    /// Returns the least time that the tasks of a silent node wait for it, in ms.
-    /// With Docker's default heartbeat period it is 0, and the link's history decides.
+    /// Returns the minimum time, in ms, before the tasks of an unresponsive node are rescheduled.
+    /// With Docker's default heartbeat period it is 0, and the link's history determines the delay.
     pub fn patience_ms(&self) -> u64 {
         let period = self.spec.dispatcher.heartbeat_period;
         match period > HEARTBEAT_NANOS {
@@ -128,7 +127,7 @@ impl Cluster {
             false => 0,
         }
     }
-    /// Tasks kept of a slot; Docker's 5 unless said.
+    /// Returns the number of tasks kept per slot. Defaults to 5, as in Docker.
     pub fn history_limit(&self) -> i64 {
         let limit = self.spec.orchestration.task_history_retention_limit;
         limit.unwrap_or(5)

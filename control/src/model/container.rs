@@ -1,5 +1,5 @@
-//! A container as Docker's create call describes it. Service tasks are turned
-//! into this very shape, so that one path creates every container.
+//! The container configuration of Docker's create call. Service tasks are converted to the same
+//! types, so that one code path creates every container.
 
 use super::*;
 use serde::{Deserializer, de};
@@ -53,7 +53,7 @@ pub struct HealthConfig {
     pub retries: i64,
 }
 
-/// `Config` of the create call: what an image can also say.
+/// `Config` of the create call: the settings that an image can also specify.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Config {
@@ -68,7 +68,7 @@ pub struct Config {
     pub tty: bool,
     pub open_stdin: bool,
     pub stdin_once: bool,
-    /// `K=V`; a `K` alone removes the image's.
+    /// `K=V` entries. A bare `K` unsets the image's variable.
     pub env: Vec<String>,
     pub cmd: Option<Argv>,
     pub healthcheck: Option<HealthConfig>,
@@ -152,10 +152,10 @@ pub struct TmpfsOptions {
     pub options: Vec<Vec<String>>,
 }
 
-/// Why no node takes a mount of the type `image`.
+/// Error message for mounts of type `image`, which no node supports.
 pub const IMAGE_MOUNTS: &str = "images cannot be mounted: copy what is needed of it into a volume";
 
-/// A mount of the long form, for containers and services alike.
+/// A mount in the long (`--mount`) form, used by both containers and services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Mount {
@@ -196,7 +196,7 @@ pub struct ThrottleDevice {
     pub rate: u64,
 }
 
-/// `HostConfig` of the create call: what the host gives and denies.
+/// `HostConfig` of the create call: host resources, privileges and limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HostConfig {
@@ -272,9 +272,9 @@ pub struct HostConfig {
     pub pids_limit: Option<i64>,
     pub ulimits: Vec<Ulimit>,
     pub mounts: Vec<Mount>,
-    /// `None`: Docker's list.
+    /// `None` means Docker's default list.
     pub masked_paths: Option<Vec<String>>,
-    /// `None`: Docker's list.
+    /// `None` means Docker's default list.
     pub readonly_paths: Option<Vec<String>>,
     pub init: Option<bool>,
 }
@@ -290,7 +290,8 @@ pub struct EndpointIpamConfig {
     pub link_local_ips: Vec<String>,
 }
 
-/// A container's place on one network: the wish above, the result below.
+/// A container's endpoint on one network. The requested settings come first, followed by the
+/// assigned values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointSettings {
@@ -327,7 +328,7 @@ pub struct NetworkingConfig {
     pub endpoints_config: BTreeMap<String, EndpointSettings>,
 }
 
-/// All of a create call: enough to make the container again.
+/// A complete create request, sufficient to recreate the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerCreate {
     pub config: Config,

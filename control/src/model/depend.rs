@@ -1,30 +1,30 @@
-//! What a service waits for before it starts for the first time.
+//! Service dependencies: the conditions that must hold before a service first starts.
 
 use super::*;
 
-/// The services that one waits for, each with a condition: `db:healthy,
+/// Service label that lists its dependencies, each with an optional condition: `db:healthy,
 /// migration:completed, cache`.
 pub const DEPENDS_LABEL: &str = "skep.depends-on";
 
-/// The label of everything that belongs to a stack: the stack's name.
+/// Label on every object of a stack. Its value is the stack's name.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// What another service must have come to.
+/// The state that a dependency must reach.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// A task of it is up.
+    /// At least one of its tasks is up.
     #[default]
     Started,
-    /// A task of it is up, and answers its health check if it has one.
+    /// At least one of its tasks is up and passes its health check, if it has one.
     Healthy,
-    /// All its tasks have ended well.
+    /// All of its tasks have completed successfully.
     Completed,
 }
 
 impl Condition {
     const ALL: [Self; 3] = [Self::Started, Self::Healthy, Self::Completed];
 
-    /// The word of the label.
+    /// Returns the keyword used in the label.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Started => "started",
@@ -37,16 +37,16 @@ impl Condition {
 /// A service that another one waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dependency {
-    /// As it is called in the same stack, or in the cluster.
+    /// The service's name within the same stack, or its cluster-wide name.
     pub service: String,
     pub condition: Condition,
 }
 
 impl Dependency {
-    /// What the labels of a service say.
+    /// Parses the dependencies from a service's labels.
     ///
     /// # Errors
-    /// What in the label is wrong, and what would be right.
+    /// Returns a message that names the invalid entry and the expected syntax.
     pub fn all(labels: &Labels) -> Result<Vec<Self>, String> {
         let text = labels.get(DEPENDS_LABEL).map_or("", String::as_str);
         let parts = text
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_names_services_and_what_they_are_to_be() {
+    fn parses_services_and_conditions_from_the_label() {
         let of = |text: &str| Dependency::all(&[(DEPENDS_LABEL.into(), text.into())].into());
         let all = of("db:healthy, once:completed,cache").unwrap();
         let all: Vec<_> = all.iter().map(|of| (&*of.service, of.condition)).collect();

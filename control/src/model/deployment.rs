@@ -1,8 +1,8 @@
-//! Services as they are kept, and what becomes of them: revisions (what a task
-//! is made from), assignments (a slot bound to a node).
+//! Stored services and the objects derived from them: revisions (task templates) and assignments
+//! (slots bound to nodes).
 //!
-//! All of this is *wanted* and lives in the log. What a task is doing is *seen*
-//! and does not: see [`Task`].
+//! These are desired state and are stored in the Raft log. A task's status is observed state and is
+//! not: see [`Task`].
 
 use super::*;
 
@@ -19,7 +19,7 @@ pub enum UpdateState {
 }
 
 impl UpdateState {
-    /// The API's word.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Updating => "updating",
@@ -30,11 +30,11 @@ impl UpdateState {
             Self::RollbackCompleted => "rollback_completed",
         }
     }
-    /// Slots are being replaced.
+    /// Returns true while slots are being replaced.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Updating | Self::RollbackStarted)
     }
-    /// It goes back to the previous spec.
+    /// Returns true if this is a rollback to the previous spec.
     pub fn is_rollback(self) -> bool {
         matches!(
             self,
@@ -47,24 +47,24 @@ impl UpdateState {
 pub struct UpdateStatus {
     pub state: UpdateState,
     pub started_at: WallTime,
-    /// `NEVER` while it runs.
+    /// `NEVER` while the update is in progress.
     pub completed_at: WallTime,
     pub message: String,
-    /// Log index at which it began: assignments born since are its work.
+    /// Log index at which the update began. Assignments created since then belong to it.
     pub born: u64,
 }
 
-/// What a service was scaled by itself for, behind what an update came to.
+/// Prefix of the autoscaling reason, which follows the update's result in the status message.
 pub const SCALED: &str = "scaled from ";
 
 impl UpdateStatus {
-    /// Why the service has the replicas that it has, if not the user said so.
+    /// Returns the reason for the current replica count if the autoscaler set it.
     pub fn scaled(&self) -> Option<&str> {
         let at = self.message.find(SCALED)?;
         Some(&self.message[at..])
     }
 
-    /// The replicas were changed because of `why`.
+    /// Records in the status message that the replica count changed because of `why`.
     pub fn set_scaled(&mut self, before: u64, after: u64, why: &str) {
         let said = self.message.split(SCALED).next().unwrap_or_default();
         let reason = format!("{SCALED}{before} to {after}: {why}");
@@ -75,38 +75,38 @@ impl UpdateStatus {
     }
 }
 
-/// A service as it is kept.
+/// A service as stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     pub id: ServiceId,
     pub meta: Meta,
     pub spec: ServiceSpec,
     pub previous_spec: Option<ServiceSpec>,
-    /// Names the [`Revision`] that new tasks are made from.
+    /// Number of the [`Revision`] that new tasks are created from.
     pub revision: u64,
-    /// The ports of the endpoint, every published port decided.
+    /// The endpoint's ports, with every published port allocated.
     pub ports: Vec<PortConfig>,
     /// `None` before the first update and when an update changed no task.
     pub update_status: Option<UpdateStatus>,
-    /// Its virtual addresses, one a network and family; none for `dnsrr`.
+    /// The service's VIPs, one per network and address family. Empty for `dnsrr`.
     pub virtual_ips: Vec<Address>,
-    /// Of a service whose tasks are to end.
+    /// Set only for jobs.
     pub job: Option<JobStatus>,
 }
 
-/// Which run of a job this is: each update begins another.
+/// Identifies the current run of a job. Each update starts a new run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobStatus {
     /// Counts from 0.
     pub job_iteration: Version,
-    /// When it began.
+    /// Start time of the run.
     pub last_execution: WallTime,
 }
 
-/// What the tasks of a service were made from at one time. Assignments point
-/// to it, so that a hundred thousand of them are small in the log; it is kept
-/// while one does.
+/// An immutable version of a service's task template. Assignments refer to it instead of copying
+/// it, so that even 100,000 of them stay small in the log. It is kept while any assignment refers
+/// to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
     pub service: ServiceId,
@@ -114,25 +114,25 @@ pub struct Revision {
     pub number: u64,
     pub service_name: String,
     pub service_labels: Labels,
-    /// Networks are ids here, defaults are as the user left them.
+    /// Networks are resolved to ids. Defaults are not filled in.
     pub task: TaskSpec,
     pub ports: Vec<PortConfig>,
     pub is_global: bool,
-    /// The run of a job that its tasks are part of.
+    /// The job iteration that its tasks belong to.
     pub job: Option<Version>,
 }
 
-/// What of a service has no node, and why, in swarmkit's words.
+/// A service's unscheduled tasks, each with the reason in swarmkit's wording.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unplaced {
     pub assignments: BTreeMap<AssignmentId, String>,
-    /// Nodes on which a global service is to be and cannot: there is no
-    /// assignment, since a slot that is its node has nowhere else to go.
+    /// Nodes on which a global service should run but cannot. They get no assignment, because a
+    /// global slot is tied to its node and cannot be scheduled elsewhere.
     pub nodes: BTreeMap<NodeId, String>,
 }
 
-/// One slot of a service, to be run by one node. The node makes as many
-/// attempts as the restart policy allows; each is a [`Task`] to the API.
+/// One slot of a service, to be run by one node. The node makes as many attempts as the restart
+/// policy allows. The API shows each attempt as a [`Task`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
     pub id: AssignmentId,
@@ -141,35 +141,35 @@ pub struct Assignment {
     pub revision: u64,
     /// From 1; 0 for a global service, whose slot is its node.
     pub slot: u64,
-    /// Set once. `None`: waits for a node that fits.
+    /// Set once. `None` while waiting for a suitable node.
     pub node: Option<NodeId>,
     /// `Ready`, `Running`, `Shutdown` or `Remove`; only goes forward.
     pub desired: TaskState,
-    /// Made in place of one that was well, by a rolling update, which watches
-    /// it, or to move it.
+    /// True if it replaces a healthy assignment, either in a rolling update (which monitors it) or
+    /// to move the slot to another node.
     pub by_update: bool,
-    /// Log index at which it was made; orders the assignments of a slot.
+    /// Log index at which it was created. Orders the assignments of a slot.
     pub born: u64,
-    /// What it got of its node's generic resources.
+    /// The generic resources allocated to it on its node.
     pub generic_resources: Vec<GenericResource>,
-    /// Its addresses on the cluster's networks; every attempt has the same.
+    /// Its addresses on cluster networks. All attempts use the same addresses.
     pub addresses: Vec<Address>,
 }
 
 impl Assignment {
-    /// It is meant to run, now or when its turn comes.
+    /// Returns true if it should run, now or after being held in `Ready`.
     pub fn is_live(&self) -> bool {
         self.desired <= TaskState::Running
     }
 }
 
-/// Whether the container answers its health check.
+/// Result of the container's health check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
-    /// It has no health check: up means healthy.
+    /// The container has no health check and counts as healthy while it runs.
     #[default]
     None,
-    /// No verdict yet.
+    /// No result yet.
     Starting,
     Healthy,
     Unhealthy,
@@ -178,17 +178,17 @@ pub enum Health {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerStatus {
     pub container: ContainerId,
-    /// 0 when it does not run.
+    /// 0 when the container is not running.
     pub pid: u32,
     pub exit_code: i64,
 }
 
-/// What a node says of one attempt.
+/// The status that a node reports for one attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     pub state: TaskState,
     pub timestamp: WallTime,
-    /// What is going on: `started`, `preparing`, `finished`.
+    /// Progress message: `started`, `preparing`, `finished`.
     pub message: String,
     /// Why it is not running: `task: non-zero exit (137)`, `No such image: x`.
     pub err: String,
@@ -200,14 +200,13 @@ pub struct TaskStatus {
 /// An address of a container on one network.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Address {
-    /// Id of the network.
     pub network: NetworkId,
     pub ip: std::net::IpAddr,
     pub prefix_len: u8,
 }
 
-/// One attempt as `docker service ps` and `/tasks` show it; put together for
-/// the reader from assignment, revision and what was seen.
+/// One attempt as `docker service ps` and `/tasks` show it. Built on demand from the assignment,
+/// the revision and the observed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Task {
     pub id: TaskId,
@@ -224,11 +223,11 @@ pub struct Task {
     pub desired: TaskState,
     pub status: TaskStatus,
     pub addresses: Vec<Address>,
-    /// What it got of its node's generic resources.
+    /// The generic resources allocated to it on its node.
     pub generic_resources: Vec<GenericResource>,
 }
 
-/// The name of a task and of its container.
+/// Returns the name of a task, which is also the name of its container.
 pub fn task_name(service: &str, slot: u64, node: Option<&NodeId>, task: &TaskId) -> String {
     match node {
         Some(node) if slot == 0 => format!("{service}.{node}.{task}"),

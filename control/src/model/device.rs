@@ -1,26 +1,27 @@
-//! Devices and privileges for the tasks of services, which Swarm refuses: asked
-//! for by labels of the service, so that every client can, and told by nodes in
-//! a label of their engine, so that tasks go where the devices are.
+//! Devices and privileges for service tasks, which Swarm does not support.
+//!
+//! Services request them through labels, so that any Docker client works. Nodes advertise their
+//! devices in an engine label, so that the scheduler can pick nodes that have them.
 
 use super::*;
 
-/// The devices of a service's tasks, as `--device` has them, with commas
-/// between: `/dev/ttyUSB0,/dev/i2c-1:/dev/i2c-0:rw`. A node's engine has it
-/// too: what it has below `/dev`, with spaces between.
+/// On a service: its tasks' devices in `--device` syntax, comma-separated:
+/// `/dev/ttyUSB0,/dev/i2c-1:/dev/i2c-0:rw`. As an engine label: the node's device names under
+/// `/dev`, space-separated.
 pub const DEVICES_LABEL: &str = "skep.devices";
 
-/// Gives a service's tasks what `run --privileged` gives: `true`.
+/// Service label. If `true`, its tasks run as with `run --privileged`.
 pub const PRIVILEGED_LABEL: &str = "skep.privileged";
 
-/// What a node says that has more devices than it tells.
+/// Label value of a node whose device list is too long to advertise.
 const MANY: &str = "*";
 
-/// What a node says of its devices at most, in bytes: every other node keeps
-/// it. A board with all its buses takes some seven hundred.
+/// Maximum size of a node's device list, in bytes. Every other node stores the list. A single-board
+/// computer with all its buses needs about 700.
 const NODE_DEVICES_BYTES_MAX: usize = 2048;
 
-/// Below `/dev`, and nothing to choose a node by: every Linux has them, or they
-/// come and go by themselves. Those that end with a slash are folders.
+/// Names under `/dev` that are useless for scheduling: every Linux host has them, or they are
+/// created dynamically. Entries that end with a slash are directories.
 const COMMON: &[&str] = &[
     "autofs",
     "block/",
@@ -50,14 +51,14 @@ const COMMON: &[&str] = &[
     "zero",
 ];
 
-/// The same, with a number behind.
+/// Like `COMMON`, but prefixes that are followed by a number.
 const COMMON_NUMBERED: &[&str] = &["dm-", "loop", "nbd", "ram", "tty", "vcs", "vcsa", "vcsu"];
 
 impl DeviceMapping {
-    /// `/dev/a[:/dev/b][:rwm]`.
+    /// Parses `/dev/a[:/dev/b][:rwm]`.
     ///
     /// # Errors
-    /// What is wrong with it, in Docker's words.
+    /// Returns Docker's error message if the syntax is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let is_mode = |text: &str| {
             let distinct = |c: char| text.matches(c).count() == 1;
@@ -82,7 +83,7 @@ impl DeviceMapping {
         })
     }
 
-    /// The devices that a service with these labels asks for.
+    /// Parses the devices requested in a service's labels.
     ///
     /// # Errors
     /// As [`DeviceMapping::parse`].
@@ -93,12 +94,10 @@ impl DeviceMapping {
     }
 }
 
-/// Has a service's tasks see all processes of their node, as `run --pid` does:
-/// `host`.
+/// Service label. If `host`, its tasks share the node's PID namespace, as with `run --pid`.
 pub const PID_LABEL: &str = "skep.pid";
 
-/// Has them share their node's memory between processes, as `run --ipc` does:
-/// `host`.
+/// Service label. If `host`, its tasks share the node's IPC namespace, as with `run --ipc`.
 pub const IPC_LABEL: &str = "skep.ipc";
 
 /// Whether a service with these labels has privileged tasks.
@@ -106,7 +105,7 @@ pub fn is_privileged(labels: &Labels) -> bool {
     labels.get(PRIVILEGED_LABEL).is_some_and(|is| is == "true")
 }
 
-/// Whether nodes tell that they have what has this name below `/dev`.
+/// Returns true if nodes advertise the device with this name under `/dev`.
 pub fn is_device_told(name: &str) -> bool {
     let is_number = |rest: &str| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit());
     let is_common = COMMON.iter().any(|common| match common.ends_with('/') {
@@ -117,7 +116,7 @@ pub fn is_device_told(name: &str) -> bool {
     !is_common && !COMMON_NUMBERED.iter().any(is_numbered)
 }
 
-/// What a node says of its devices, given their names below `/dev`.
+/// Builds a node's device label from the names under `/dev`.
 pub fn devices_told(names: impl IntoIterator<Item = String>) -> String {
     let is_plain = |name: &String| name.bytes().all(|b| b.is_ascii_graphic());
     let mut told: Vec<String> = names
@@ -132,8 +131,8 @@ pub fn devices_told(names: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-/// Whether a node that says this of itself has a device, or devices in a folder
-/// of that name. One that tells nothing cannot give any.
+/// Returns true if the node may have the device at `path`, or devices in that directory. Returns
+/// false for a node without a device label, which cannot provide any.
 pub(crate) fn has_device(node: &NodeDescription, path: &str) -> bool {
     let Some(told) = node.engine.labels.get(DEVICES_LABEL) else {
         return false;
@@ -141,7 +140,7 @@ pub(crate) fn has_device(node: &NodeDescription, path: &str) -> bool {
     let name = path
         .strip_prefix("/dev/")
         .filter(|name| is_device_told(name));
-    // What nodes do not tell of, they are asked for.
+    // Paths that nodes do not advertise are assumed to exist.
     let Some(name) = name.map(|name| name.trim_end_matches('/')) else {
         return true;
     };
@@ -157,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_are_read_as_dockers() {
+    fn parses_docker_device_syntax() {
         let parse = |text: &str| {
             DeviceMapping::parse(text)
                 .map(|of| [of.path_on_host, of.path_in_container, of.cgroup_permissions].join(" "))
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_what_it_tells_and_what_every_linux_has() {
+    fn a_node_has_its_advertised_devices_and_the_common_ones() {
         let names = [
             "ttyUSB0",
             "tty7",

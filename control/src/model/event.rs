@@ -1,9 +1,8 @@
-//! What `/events` tells of the cluster.
+//! Cluster events for `/events`.
 
 use super::*;
 
-/// A change that a watcher of `docker events` sees. The API adds nothing but
-/// its JSON.
+/// A cluster change as `docker events` shows it. The API layer only serializes it to JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// `service`, `node`, `network`, `secret`, `config`: Docker's `Type`.

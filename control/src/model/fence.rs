@@ -1,31 +1,27 @@
-//! Fencing: a service whose tasks must never run twice, whatever the network
-//! does. An isolated node stops them by itself; only then may the leader start
-//! them elsewhere.
+//! Fencing for services that must never run two tasks in one slot, even during a network partition.
+//! An isolated node stops such tasks itself. Only after that may the leader start them elsewhere.
 
 use super::*;
 
-/// Opts a service in: `true`.
+/// Service label that enables fencing if `true`.
 pub const FENCE_LABEL: &str = "skep.fence";
 
-/// The environment variable with the fencing token: larger for each successor
-/// in a slot, so that storage can refuse the one before.
+/// The environment variable that holds the fencing token. The token increases with each successor
+/// in a slot, so that storage can reject the predecessor.
 pub const FENCE_VARIABLE: &str = "SKEP_FENCE";
 
-/// A node without an answer of the leader for so long stops its fenced tasks.
-/// In milliseconds.
+/// A node stops its fenced tasks after this many milliseconds without a response from the leader.
 pub const FENCE_LEASE_MS: u64 = 6_000;
 
-/// How often a node with fenced tasks asks the leader, in milliseconds: the
-/// rest of the lease outlasts a link stall of 4 s.
+/// Interval at which a node with fenced tasks renews its lease, in milliseconds. The rest of the
+/// lease outlasts a link stall of 4 s.
 pub const FENCE_RENEW_MS: u64 = 1_000;
 
-/// How long a fenced task may take to stop, in milliseconds, whatever its
-/// grace period.
+/// Maximum time for a fenced task to stop, in milliseconds, regardless of its own grace period.
 pub const FENCE_GRACE_MS: u64 = 1_000;
 
-/// How much longer than the lease the leader waits, in milliseconds: the grace
-/// period, the time until a leader without quorum knows that it leads no more,
-/// and clocks that run unevenly.
+/// How long the leader waits after the lease expires, in milliseconds. Covers the grace period, the
+/// time a leader without quorum needs to step down, and clock drift.
 pub const FENCE_MARGIN_MS: u64 = 4_000;
 
 /// Whether a service with these labels is fenced.

@@ -1,40 +1,39 @@
-//! Secrets and configs: small files that the cluster keeps for the tasks that
-//! name them.
+//! Secrets and configs: small files that the cluster stores for the tasks that reference them.
 
 use super::*;
 
-/// Opts a secret or config in: `true`. Other content under its name is then
-/// another version of it, and not refused.
+/// Label that enables rotation of a secret or config if `true`. New content under the same name
+/// then becomes a new version instead of being rejected.
 pub const ROTATE_LABEL: &str = "skep.rotate";
 
-/// What an older version carries: the name that it had.
+/// Label on a superseded version. Its value is the original name.
 pub const VERSION_LABEL: &str = "skep.version-of";
 
-/// How the names of logins begin; those of users' files begin with a letter or
-/// a digit.
+/// Name prefix of registry logins. It cannot collide with user-created files, whose names begin
+/// with a letter or digit.
 const LOGIN_PREFIX: &str = ".login.";
 
-/// Whether a secret or config with these labels may get other content.
+/// Returns true if a secret or config with these labels can be rotated.
 pub fn is_rotated(labels: &Labels) -> bool {
     labels
         .get(ROTATE_LABEL)
         .is_some_and(|value| value == "true")
 }
 
-/// What a file is kept as; the two differ in who may read them back.
+/// Secret or config. The two differ in whether the API returns their content.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum FileKind {
-    /// Nobody reads its content but the tasks that have it.
+    /// Only the tasks that use it can read its content.
     #[default]
     Secret,
-    /// Whoever may ask the API reads it.
+    /// Any API client can read its content.
     Config,
 }
 
 impl FileKind {
-    /// Docker's noun.
+    /// Returns the name of the kind as used in Docker's messages.
     pub fn noun(self) -> &'static str {
         match self {
             Self::Secret => "secret",
@@ -42,7 +41,7 @@ impl FileKind {
         }
     }
 
-    /// Content has less than so many bytes, as in Swarm.
+    /// Returns the exclusive size limit of the content in bytes, as in Swarm.
     pub fn bytes_max(self) -> usize {
         match self {
             Self::Secret => 500 << 10,
@@ -51,18 +50,18 @@ impl FileKind {
     }
 }
 
-/// What a user wants kept. Only labels ever change.
+/// The spec of a secret or config. Only the labels can change.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSpec {
     pub name: String,
     pub labels: Labels,
     #[serde(with = "crate::bytes")]
     pub data: Vec<u8>,
-    /// `golang`: the content is a template that each task fills in.
+    /// `golang`: the content is a template that is rendered for each task.
     pub templating: Option<Driver>,
 }
 
-/// Content is in no log and no panic.
+/// Omits the content, so that it never appears in logs or panic messages.
 impl std::fmt::Debug for FileSpec {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FileSpec")
@@ -74,7 +73,7 @@ impl std::fmt::Debug for FileSpec {
     }
 }
 
-/// What a registry takes for a user: a secret without a name.
+/// Registry credentials. Stored as a hidden secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login(pub Vec<u8>);
 
@@ -94,8 +93,8 @@ pub struct StoredFile {
 }
 
 impl StoredFile {
-    /// What a service's images are pulled with. It has the service's id, and a
-    /// name that no user can give.
+    /// Creates the secret that holds a service's registry credentials. It has the service's id and
+    /// a name that users cannot choose.
     pub fn login(service: &ServiceId, login: Login) -> Self {
         Self {
             id: FileId::from(service.as_str()),
@@ -109,25 +108,24 @@ impl StoredFile {
         }
     }
 
-    /// Users neither see it nor name it.
+    /// Returns true for registry credentials, which users can neither list nor reference.
     pub fn is_login(&self) -> bool {
         self.spec.name.starts_with(LOGIN_PREFIX)
     }
 }
 
-/// What a task's container has of the cluster's files: a reference of either
-/// kind, in one shape.
+/// A common view of a container's secret and config references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedFile<'a> {
     pub kind: FileKind,
     pub id: &'a str,
     pub name: &'a str,
-    /// Where it is to be; `None`: the container does not see it.
+    /// Where to mount the file. `None` if it is not visible in the container.
     pub target: Option<&'a FileTarget>,
 }
 
 impl ContainerSpec {
-    /// The secrets and configs that it names.
+    /// Returns the secrets and configs that the spec references.
     pub fn files(&self) -> impl Iterator<Item = NamedFile<'_>> {
         let secrets = self.secrets.iter().map(|of| NamedFile {
             kind: FileKind::Secret,

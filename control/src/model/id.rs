@@ -18,7 +18,7 @@ macro_rules! ids {
             pub fn as_str(&self) -> &str {
                 &self.0
             }
-            /// What Docker's columns show: the first twelve characters.
+            /// Returns the first twelve characters, as Docker's tables show them.
             pub fn short(&self) -> &str {
                 self.0.get(..12).unwrap_or(&self.0)
             }
@@ -49,15 +49,15 @@ macro_rules! ids {
 ids! {
     /// The one cluster that a node belongs to.
     ClusterId;
-    /// A node: its key's identity, never its address.
+    /// A node. Tied to its key, never to its address.
     NodeId;
     /// A service.
     ServiceId;
     /// One attempt to run one slot of a service on one node, as `docker
     /// service ps` lists it. Derived from an [`AssignmentId`] and an attempt.
     TaskId;
-    /// A slot of a service bound to a node by the leader; its attempts are
-    /// made by the node itself.
+    /// A slot of a service that the leader has bound to a node. The node itself creates the
+    /// attempts.
     AssignmentId;
     /// A network, of node or cluster scope.
     NetworkId;
@@ -71,9 +71,9 @@ ids! {
 pub const BASE36: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
 impl TaskId {
-    /// The id of the `attempt`-th try (from 1) of an assignment. The pair seeds
-    /// a stream cipher whole, so two pairs never share a stream, and an id
-    /// shows nothing of the pair: short prefixes stay distinct.
+    /// Derives the task id of an assignment's `attempt` (counted from 1). The entire pair seeds a
+    /// stream cipher, so different pairs never share a stream. The id does not resemble the pair,
+    /// so short prefixes stay distinct.
     pub fn of(assignment: &AssignmentId, attempt: u32) -> Self {
         use rand_chacha::rand_core::{RngCore, SeedableRng};
         let mut seed = [0u8; 32];
@@ -87,18 +87,18 @@ impl TaskId {
 }
 
 impl AssignmentId {
-    /// Stands for what a node lacks of a global service, until there is an
-    /// assignment: the same id each time it is asked for.
+    /// Returns a deterministic placeholder id for a global service's task that has no assignment on
+    /// `node` yet.
     pub fn wanted(service: &ServiceId, node: &NodeId) -> Self {
-        // Half of either id is as unlike others as the whole, to all purposes.
+        // Half of each id is unique enough in practice.
         let tail = |id: &str| -> String { id.chars().rev().take(ID_LEN / 2).collect() };
         Self(format!("{}.{}", tail(&service.0), tail(&node.0)))
     }
 }
 
-/// `len` digits of base 36 from a source of random words, without bias.
+/// Returns `len` unbiased base 36 digits drawn from a source of random `u32` values.
 pub(crate) fn base36(mut word: impl FnMut() -> u32, len: usize) -> String {
-    /// The largest multiple of 36 in 32 bits; above it a digit would be skewed.
+    /// The largest multiple of 36 in 32 bits. Values from here up would bias the digit.
     const FAIR: u32 = u32::MAX - u32::MAX % 36;
     let mut text = String::with_capacity(len);
     while text.len() < len {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_have_unlike_ids() {
+    fn task_ids_are_deterministic_and_differ_between_attempts() {
         let assignment = AssignmentId("2cdvbrbhodkkjxbx0k4ndqtvk".into());
         let (one, two) = (TaskId::of(&assignment, 1), TaskId::of(&assignment, 2));
         assert_eq!(one.0.len(), ID_LEN);

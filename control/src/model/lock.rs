@@ -1,13 +1,12 @@
-//! Autolock: what managers' secrets are sealed under on their disks.
+//! Autolock: the key that encrypts a manager's secrets on disk.
 
 use super::*;
 use std::fmt;
 
-/// Bytes of an unlock key.
+/// Length of an unlock key in bytes.
 pub const UNLOCK_KEY_BYTES: usize = 32;
 
-/// What opens a manager's disk; all its bytes are of chance. Never shown but
-/// to who asks for it.
+/// The random key that decrypts a manager's data on disk. Shown only on explicit request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey([u8; UNLOCK_KEY_BYTES]);
 
@@ -26,12 +25,12 @@ impl fmt::Debug for UnlockKey {
     }
 }
 
-/// How secrets are to lie on a node's disk.
+/// Specifies how a node protects its secrets on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// `None`: open, for who has the disk.
+    /// `None` means unlocked: access to the disk is enough to read the secrets.
     pub key: Option<UnlockKey>,
-    /// Log index of the change to this; of two the later one is right. 0: no
-    /// managers' log says so, and whatever was before is over.
+    /// Log index of the change that set this value. The higher version wins. 0 means that the value
+    /// does not come from the Raft log and cancels any earlier one.
     pub version: u64,
 }

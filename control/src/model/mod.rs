@@ -1,13 +1,13 @@
-//! The vocabulary: what users ask for (specs) and what the world answers
-//! (statuses), in different types with different writers.
+//! The data model. Specs (desired state) and statuses (observed state) are separate types with
+//! separate writers.
 //!
-//! The specs carry the Docker Engine API's own names, so that one type serves
-//! the API (as JSON), the replicated log and the disk (as postcard). Two rules
-//! follow: no `skip_serializing_if` and no `flatten` (postcard is not self
-//! describing), and a field is only ever added at the end of its struct. In the
-//! log it takes another version, and a form that older ones do not mistake: see
-//! [`ContainerSpec`]'s privileges.
-//! Durations are nanoseconds, sizes bytes, as in the API.
+//! Specs use the Docker Engine API's field names, so that one type serves the API (JSON), the Raft
+//! log and the disk (postcard). Two rules follow:
+//! - Do not use `skip_serializing_if` or `flatten`, because postcard is not self-describing.
+//! - Add fields only at the end of a struct. In the log, a new field needs a new format version and
+//!   an encoding that older versions cannot misread: see [`ContainerSpec`]'s privileges.
+//!
+//! Durations are in nanoseconds and sizes in bytes, as in the API.
 
 mod access;
 mod assigned;
@@ -55,11 +55,11 @@ pub use volume::*;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// User labels and options; ordered, so that every iteration is the same.
+/// User labels and options. Ordered, so that iteration is deterministic.
 pub type Labels = BTreeMap<String, String>;
 
-/// The log index of an object's last change. Every update names the version
-/// that it read; a stale one is refused ("update out of sequence").
+/// The log index of an object's last change. Every update includes the version that it read, and is
+/// rejected if that is stale ("update out of sequence").
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -68,7 +68,7 @@ pub struct Version {
     pub index: u64,
 }
 
-/// What every replicated object carries beside its spec.
+/// Metadata of every replicated object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Meta {

@@ -2,19 +2,18 @@
 
 use super::*;
 
-/// The option of an overlay that is its VXLAN network identifier.
+/// Overlay option that holds the VXLAN network identifier (VNI).
 pub const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// The option of an overlay whose frames are encrypted between nodes; as
-/// Docker's, whatever its value is.
+/// Overlay option that encrypts traffic between nodes. As in Docker, its value is ignored.
 pub const ENCRYPTED_OPTION: &str = "encrypted";
 
-/// The option of a service's attachment that is the address of its only task;
-/// of both families, with a comma between.
+/// Option of a service's network attachment that fixes the IP address of its only task. An IPv4 and
+/// an IPv6 address are separated by a comma.
 pub const ADDRESS_OPTION: &str = "skep.ip";
-/// Ports that the cluster chooses from when a published port is left open.
+/// Range from which the cluster allocates unspecified published ports.
 pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
-/// A network's option for its largest packet, in bytes; 0: as large as may be.
+/// Network option that sets the MTU in bytes. 0 means the largest possible.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +35,7 @@ pub struct Ipam {
     pub config: Vec<IpamConfig>,
 }
 
-/// What the user asked for with `network create`.
+/// The request of `network create`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkSpec {
@@ -56,7 +55,8 @@ pub struct NetworkSpec {
     pub config_only: bool,
     pub options: Labels,
     pub labels: Labels,
-    /// Whose settings are its own; each node has that network by itself.
+    /// The network that supplies this one's settings. Each node has its own local network of that
+    /// name.
     pub config_from: Option<SettingsReference>,
 }
 
@@ -64,31 +64,30 @@ pub struct NetworkSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SettingsReference {
-    /// By name.
+    /// The network's name.
     pub network: String,
 }
 
 impl NetworkSpec {
-    /// The name of the network that it takes its settings from.
+    /// Returns the name of the `config_from` network, if any.
     pub fn settings_of(&self) -> Option<&str> {
         let name = self.config_from.as_ref().map(|from| from.network.as_str());
         name.filter(|name| !name.is_empty())
     }
 }
 
-/// A network as it is kept: the spec with every address decided.
+/// A stored network: the spec with all addresses allocated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
     pub id: NetworkId,
     pub meta: Meta,
     pub spec: NetworkSpec,
-    /// The VXLAN network identifier of an overlay, no other network's; 0 where
-    /// there is none.
+    /// An overlay's VXLAN network identifier, unique in the cluster. 0 if the network has none.
     pub vni: u32,
 }
 
-/// A container of one node's own on a network of the cluster: it belongs to no
-/// service, and has its addresses until it is erased.
+/// A standalone container's attachment to a cluster network. The container keeps its addresses
+/// until it is removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     pub container: ContainerId,
@@ -97,28 +96,29 @@ pub struct Attachment {
     pub addresses: Vec<Address>,
 }
 
-/// What a running container is called on a network of the cluster, as its node
-/// says: one without a service, or a task with a chosen hostname.
+/// The DNS names of a running container on a cluster network, as reported by its node. Used for
+/// standalone containers and for tasks with a custom hostname.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ContainerNames {
     pub container: ContainerId,
     pub network: NetworkId,
-    /// Its name, its aliases there and its short id; a task's name and hostname.
+    /// A standalone container's name, aliases on this network and short id, or a task's name and
+    /// hostname.
     pub names: Vec<String>,
 }
 
 impl Network {
-    /// It spans the cluster: its addresses are decided by the leader.
+    /// Returns true for a cluster-wide overlay, whose addresses the leader allocates.
     pub fn is_overlay(&self) -> bool {
         self.spec.driver == "overlay" && self.spec.scope == "swarm"
     }
 
-    /// Its frames may travel between nodes only where nobody else reads them.
+    /// Returns true if its traffic between nodes must be encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.spec.options.contains_key(ENCRYPTED_OPTION)
     }
 
-    /// What its driver goes by: what was asked for, and what was decided.
+    /// Returns the driver options: those of the spec plus the allocated VNI.
     pub fn driver_options(&self) -> Labels {
         let mut options = self.spec.options.clone();
         if self.vni != 0 {
@@ -127,7 +127,7 @@ impl Network {
         options
     }
 
-    /// Its identifier was the user's choice.
+    /// Returns true if the user specified the VNI.
     pub fn chooses_vni(&self) -> bool {
         self.spec.options.contains_key(VNI_OPTION)
     }

@@ -1,9 +1,9 @@
-//! Nodes: what the operator wants of one, and what it says of itself.
+//! Nodes: the operator's spec and the node's self-description.
 
 use super::*;
 
-/// The engine label by which an agent reports that its clock was only restored from
-/// disk at boot. Its value then is [`CLOCK_UNSET`]; an operator may give it another.
+/// The engine label by which an agent reports that its clock was only restored from disk at boot.
+/// The agent sets it to [`CLOCK_UNSET`]; an operator may override the value.
 pub const CLOCK_LABEL: &str = "skep.clock";
 pub const CLOCK_UNSET: &str = "unset";
 
@@ -18,12 +18,12 @@ pub enum NodeRole {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
-    /// Takes new tasks.
+    /// Accepts new tasks.
     #[default]
     Active,
-    /// Keeps its tasks, takes no new ones.
+    /// Keeps its tasks but accepts no new ones.
     Pause,
-    /// Gives up its tasks.
+    /// Its tasks are moved to other nodes.
     Drain,
 }
 
@@ -38,7 +38,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// Docker's word.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -49,7 +49,7 @@ impl NodeState {
     }
 }
 
-/// What the operator wants of a node.
+/// The node settings chosen by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeSpec {
@@ -62,7 +62,7 @@ pub struct NodeSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Platform {
-    /// As the kernel says it: `x86_64`, `aarch64`, `armv7l`.
+    /// As reported by the kernel: `x86_64`, `aarch64`, `armv7l`.
     pub architecture: String,
     #[serde(rename = "OS")]
     pub os: String,
@@ -84,7 +84,7 @@ pub struct PluginDescription {
     pub name: String,
 }
 
-/// What a node says of itself.
+/// The properties that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeDescription {
@@ -96,20 +96,20 @@ pub struct NodeDescription {
     pub tls: TlsDescription,
 }
 
-/// Whose certificate it has, and whose it believes.
+/// The issuer of a node's certificate and the CAs that the node trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TlsDescription {
-    /// PEM, one after the other.
+    /// Concatenated PEM certificates.
     pub trust_root: String,
-    /// DER in base 64.
+    /// Base64-encoded DER.
     pub cert_issuer_subject: String,
-    /// DER in base 64, with its algorithm.
+    /// Base64-encoded DER, including the algorithm.
     pub cert_issuer_public_key: String,
 }
 
-/// A node as the cluster keeps it. Whether it is up is not here: that is seen,
-/// not wanted, and never goes into the log.
+/// A node as stored in the replicated state. Liveness is not included: it is observed state and
+/// never goes into the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub id: NodeId,
@@ -117,23 +117,23 @@ pub struct Node {
     pub spec: NodeSpec,
     /// The last self-description that reached the leader.
     pub description: NodeDescription,
-    /// The consensus library's number for a manager; never used twice.
+    /// A manager's Raft member id. Never reused.
     pub raft_id: Option<u64>,
-    /// Where its one UDP port was last seen, `ip:port`.
+    /// The last observed address of the node's UDP port, `ip:port`.
     pub addr: String,
-    /// The node's own addresses on the cluster's networks: it leads clients of
-    /// published ports in from there, and answers return there.
+    /// The node's own addresses on cluster networks. It forwards ingress traffic from these
+    /// addresses, and replies return to them.
     pub addresses: Vec<Address>,
 }
 
 impl Node {
-    /// Whether its operator wants new tasks there.
+    /// Returns true if the node's availability allows new tasks.
     pub fn takes_tasks(&self) -> bool {
         self.spec.availability == Availability::Active
     }
 
-    /// What its certificate is to say: a manager that is demoted stays one
-    /// until the others have put it out, for they may need its vote for that.
+    /// Returns the role to put in the node's certificate. A demoted manager keeps the manager role
+    /// until it is removed from Raft, because the removal may need its vote.
     pub fn certified_role(&self) -> NodeRole {
         match self.raft_id {
             Some(_) => NodeRole::Manager,
@@ -142,13 +142,13 @@ impl Node {
     }
 }
 
-/// A port on which a process of the node itself listens, or which a container without
-/// a service publishes: no service is published there on this node.
+/// A port used by a host process or published by a standalone container. This node does not publish
+/// any service on that port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     /// `tcp`, `udp`.
     pub protocol: String,
     pub port: u16,
-    /// For people: `sshd`, `container web`. Empty: the kernel's own.
+    /// For display: `sshd`, `container web`. Empty for a kernel socket.
     pub process: String,
 }

@@ -1,21 +1,22 @@
-//! What a node sees of its assignments: its own record, never in the log.
+//! The observed state of a node's assignments. The node owns this record, and it never goes into
+//! the log.
 
 use super::*;
 
-/// Attempts kept of a slot when the cluster says "all": a node's record must
-/// end somewhere.
+/// Maximum attempts kept per slot when task history is unlimited, so that a node's record stays
+/// bounded.
 pub const ATTEMPTS_MAX: usize = 100;
 
-/// Why a task ended whose machine went down.
+/// Error of a task that ended because its node went down.
 pub const WENT_DOWN: &str = "task: the node went down while it ran";
 
-/// What a failure begins with whose container never came to run.
+/// Prefix of the error of a task whose container never started.
 pub const NOT_STARTED: &str = "starting container failed";
 
 /// One attempt to run an assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// [`TaskId::of`] the assignment and the number.
+    /// Derived from the assignment and the attempt number by [`TaskId::of`].
     pub task: TaskId,
     /// From 1.
     pub number: u32,
@@ -23,20 +24,20 @@ pub struct Attempt {
     pub status: TaskStatus,
     pub health: Health,
     pub addresses: Vec<Address>,
-    /// When it came to run, on the clock of who keeps this record.
+    /// When it started running, on the monotonic clock of the node that holds this record.
     pub running_since: Option<Millis>,
-    /// When it ended, on the same clock. Of both, `Millis(0)` is long ago: on a
-    /// clock that is gone.
+    /// When it ended, on the same clock. In both fields, `Millis(0)` means long ago, on a clock
+    /// that has since been reset.
     pub ended: Option<Millis>,
 }
 
 impl Attempt {
-    /// It came to run at some time.
+    /// Returns true if the attempt is known to have started running.
     pub fn has_run(&self) -> bool {
         self.running_since.is_some()
     }
-    /// The same, or it ended as only what was started does: a node that begins
-    /// anew does not know whether that ever ran.
+    /// Like `has_run`, but also true if the attempt ended in a way that only a started container
+    /// can. A restarted node does not know whether such an attempt ever reached `Running`.
     pub fn may_have_run(&self) -> bool {
         self.has_run()
             || match self.status.state {
@@ -45,14 +46,15 @@ impl Attempt {
                 _ => false,
             }
     }
-    /// Ended by its own doing: not because it was asked to, nor with its machine.
+    /// Returns true if the attempt failed or was rejected, as opposed to being stopped on request
+    /// or by its node going down.
     pub fn has_failed(&self) -> bool {
         matches!(self.status.state, TaskState::Failed | TaskState::Rejected)
             && self.status.err != WENT_DOWN
     }
 }
 
-/// All that is seen of one assignment.
+/// The observed state of one assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// Oldest first; only the last may be alive. Never empty once the node
@@ -60,7 +62,7 @@ pub struct Seen {
     pub attempts: Vec<Attempt>,
     /// The restart policy allows no further attempt.
     pub is_exhausted: bool,
-    /// Every container of it is erased.
+    /// All of its containers have been removed.
     pub is_gone: bool,
 }
 
@@ -68,7 +70,7 @@ impl Seen {
     pub fn latest(&self) -> Option<&Attempt> {
         self.attempts.last()
     }
-    /// The state of the latest attempt; `Assigned` before there is one.
+    /// Returns the state of the latest attempt, or `Assigned` if there is none.
     pub fn state(&self) -> TaskState {
         self.latest()
             .map_or(TaskState::Assigned, |attempt| attempt.status.state)
@@ -76,7 +78,8 @@ impl Seen {
     pub fn is_running(&self) -> bool {
         self.state() == TaskState::Running
     }
-    /// Its keeper has begun anew, perhaps with its machine and that one's clock.
+    /// Resets the monotonic timestamps to `Millis(0)` after a restart, because a reboot may have
+    /// reset the clock.
     pub fn forget_clock(&mut self) {
         for attempt in &mut self.attempts {
             attempt.running_since = attempt.running_since.map(|_| Millis(0));

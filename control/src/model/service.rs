@@ -1,4 +1,4 @@
-//! Services: the specs a user writes, to Docker's field and default.
+//! Service specs, with Docker's fields and defaults.
 
 use super::*;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ pub struct Driver {
     pub options: Labels,
 }
 
-/// A resource that a node counts or names beside CPU and memory.
+/// A counted or named node resource other than CPU and memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct GenericResource {
@@ -32,7 +32,8 @@ pub struct DiscreteResource {
     pub value: i64,
 }
 
-/// Billionths of a CPU and bytes; also what a node has.
+/// CPU in billionths of a core and memory in bytes. Describes both reservations and a node's
+/// capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Resources {
@@ -77,7 +78,7 @@ pub struct RestartPolicy {
     pub delay: Option<i64>,
     /// `None` or 0: no limit.
     pub max_attempts: Option<u64>,
-    /// `None` or 0: attempts count for ever.
+    /// `None` or 0: the window is unlimited.
     pub window: Option<i64>,
 }
 
@@ -153,7 +154,7 @@ pub struct ConfigReference {
 #[serde(rename_all = "PascalCase", default)]
 pub struct SeccompOpts {
     pub mode: String,
-    /// Base64, as JSON has it.
+    /// Base64-encoded, as in the API's JSON.
     pub profile: String,
 }
 
@@ -169,20 +170,20 @@ pub struct Privileges {
 }
 
 impl Privileges {
-    /// Whether the first version of the managers' log has a place for it all.
+    /// Returns true if version 1 of the Raft log format can represent all set fields.
     pub(crate) fn is_of_first(&self) -> bool {
         self.app_armor.is_none() && self.credential_spec.is_none()
     }
 
-    /// What nodes are told: no board heeds the rest, and older ones cannot read
-    /// it.
+    /// Clears the fields added after version 1, before the spec is sent to nodes. No node uses
+    /// them, and older nodes cannot decode them.
     pub(crate) fn keep_first(&mut self) {
         self.app_armor = None;
         self.credential_spec = None;
     }
 }
 
-/// Kept for whoever reads it back; boards have no SELinux.
+/// Stored only so that the API can return it. Nodes do not apply SELinux labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SelinuxContext {
@@ -194,7 +195,7 @@ pub struct SelinuxContext {
     pub level: String,
 }
 
-/// Kept for whoever reads it back; boards set no profiles of AppArmor.
+/// Stored only so that the API can return it. Nodes do not apply AppArmor profiles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AppArmorOpts {
@@ -202,8 +203,8 @@ pub struct AppArmorOpts {
     pub mode: String,
 }
 
-/// Where Windows finds a container's account: one of the three. Kept for whoever
-/// reads it back.
+/// Source of a Windows container's account. One of the three fields is set. Stored only so that the
+/// API can return it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CredentialSpec {
@@ -238,8 +239,8 @@ pub struct ContainerSpec {
     pub mounts: Vec<Mount>,
     /// `None` is Docker's 10 s.
     pub stop_grace_period: Option<i64>,
-    /// Docker's description of the API writes it in the other way; Go heeds no
-    /// case.
+    /// Docker's API documentation spells this `HealthCheck`. Go matches JSON keys
+    /// case-insensitively, so both spellings must work.
     #[serde(alias = "HealthCheck")]
     pub healthcheck: Option<HealthConfig>,
     /// `ip name…`, the /etc/hosts form.
@@ -256,7 +257,7 @@ pub struct ContainerSpec {
     pub oom_score_adj: i64,
 }
 
-/// What one task of a service is.
+/// The template for a service's tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TaskSpec {
@@ -266,7 +267,7 @@ pub struct TaskSpec {
     pub placement: Option<Placement>,
     pub networks: Vec<NetworkAttachmentConfig>,
     pub log_driver: Option<Driver>,
-    /// Raised by `--force`: a change that changes nothing else.
+    /// Incremented by `--force` to trigger an update without any other change.
     pub force_update: u64,
     pub runtime: String,
 }
@@ -286,11 +287,11 @@ pub struct ReplicatedJob {
 }
 
 impl ReplicatedJob {
-    /// Tasks at work at most; Docker's 1 unless said.
+    /// Returns the maximum number of concurrent tasks. Defaults to 1, as in Docker.
     pub fn at_once(&self) -> u64 {
         self.max_concurrent.unwrap_or(1)
     }
-    /// Tasks that are to complete; unless said, as many as may be at work.
+    /// Returns the number of tasks that must complete. Defaults to the concurrency limit.
     pub fn completions(&self) -> u64 {
         self.total_completions.unwrap_or_else(|| self.at_once())
     }
@@ -313,8 +314,8 @@ impl ServiceMode {
         self.replicas()
             .max(job.map_or(0, ReplicatedJob::completions))
     }
-    /// Wanted replicas of a replicated service, or tasks of a job that may be at
-    /// work at once; Docker's 1 unless said.
+    /// Returns the desired replica count, or a job's concurrency limit. Defaults to 1, as in
+    /// Docker, and is 0 for global modes.
     pub fn replicas(&self) -> u64 {
         match (&self.replicated, &self.replicated_job) {
             (Some(replicated), _) => replicated.replicas.unwrap_or(1),
@@ -326,13 +327,13 @@ impl ServiceMode {
     pub fn is_global(&self) -> bool {
         self.global.is_some() || self.global_job.is_some()
     }
-    /// Its tasks are to end.
+    /// Returns true for jobs, whose tasks run to completion.
     pub fn is_job(&self) -> bool {
         self.replicated_job.is_some() || self.global_job.is_some()
     }
 }
 
-/// How a new spec rolls out; also how it rolls back.
+/// Settings for a rolling update or a rollback.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateConfig {
@@ -361,21 +362,21 @@ pub struct PortConfig {
     pub published_port: u32,
     /// `ingress`, `host`; empty is `ingress`.
     pub publish_mode: String,
-    /// The one address of a node at which it is published, or the interface at
-    /// whose addresses; empty: at all of them. Beyond Docker's words.
+    /// The node address or interface name on which the port is published. Empty means all
+    /// addresses. An extension of Docker's API.
     #[serde(rename = "HostIP")]
     pub host_ip: String,
 }
 
-/// A label of a service by which clients that know no `HostIP` publish a port
-/// at one address or interface: `skep.publish.8080=192.0.2.1`.
+/// Prefix of a service label that publishes a port on one address or interface, for clients that do
+/// not support `HostIP`: `skep.publish.8080=192.0.2.1`.
 pub const PUBLISH_LABEL: &str = "skep.publish.";
 
-/// Longest name of an interface: the kernel's.
+/// The kernel's maximum length of an interface name.
 const INTERFACE_LEN_MAX: usize = 15;
 
-/// What names an interface, and not an address: it begins with a letter, as the
-/// kernel's all do.
+/// Returns `host` if it is an interface name rather than an address. It must begin with a letter,
+/// as all kernel-assigned names do.
 pub fn interface(host: &str) -> Option<&str> {
     let is_named = host.starts_with(|c: char| c.is_ascii_alphabetic())
         && host.len() <= INTERFACE_LEN_MAX
@@ -386,11 +387,11 @@ pub fn interface(host: &str) -> Option<&str> {
 }
 
 impl PortConfig {
-    /// Published on every node, rather than where a task runs.
+    /// Returns true if the port is published on every node, not only where a task runs.
     pub fn is_ingress(&self) -> bool {
         self.publish_mode != "host"
     }
-    /// At whose addresses it is published.
+    /// Returns the interface on whose addresses the port is published, if `host_ip` names one.
     pub fn interface(&self) -> Option<&str> {
         interface(&self.host_ip)
     }
@@ -401,8 +402,8 @@ impl PortConfig {
             &self.protocol
         }
     }
-    /// With what the spec leaves out filled in: protocol, mode, and the address
-    /// that a label of the service names.
+    /// Fills in the default protocol and publish mode, and the host address from the service's
+    /// labels.
     pub fn filled_in(mut self, labels: &Labels) -> Self {
         self.protocol = self.protocol().to_owned();
         if self.publish_mode.is_empty() {
@@ -414,7 +415,7 @@ impl PortConfig {
         }
         self
     }
-    /// Whether both cannot be on one node.
+    /// Returns true if the two ports cannot both be published on one node.
     pub fn collides(&self, other: &Self) -> bool {
         let is_same = self.published_port == other.published_port
             && self.protocol() == other.protocol()
@@ -427,7 +428,8 @@ impl PortConfig {
                         || one.is_ipv4() == other.is_ipv4()
                             && (one.is_unspecified() || other.is_unspecified())
                 }
-                // One of them may be anywhere.
+                // At least one has no fixed address, so they overlap unless they name different
+                // interfaces.
                 _ => match [self.interface(), other.interface()] {
                     [Some(one), Some(other)] => one == other,
                     _ => true,
@@ -444,27 +446,25 @@ pub struct EndpointSpec {
     pub ports: Vec<PortConfig>,
 }
 
-/// How long a task may take from its image to its first healthy probe, as
-/// Docker writes durations (`90s`): a label of a service. One that takes longer
-/// has failed, so that an update that hangs ends as its failure action says.
+/// Service label that limits the time from when a task has its image to its first healthy probe, as
+/// a Docker duration (`90s`). A slower task fails, so that a stuck update triggers its failure
+/// action.
 pub const START_TIMEOUT_LABEL: &str = "skep.start-timeout";
 
-/// How long the tasks of a board that is gone wait for it before others start
-/// elsewhere, as Docker writes durations (`10m`). Those of global and sticky
-/// services always wait.
+/// Service label that sets how long a node must be down before its tasks are rescheduled, as a
+/// Docker duration (`10m`). Tasks of global and sticky services are never rescheduled this way.
 pub const RESCHEDULE_LABEL: &str = "skep.reschedule-after";
 
-/// Has a stack's deployment begin with a service's image when all its nodes
-/// have it: `true`. On a worker: it may have images that no task of its runs.
+/// If `true` on a service, a stack deployment switches to the service's image only once all of its
+/// nodes have it. If `true` on a worker, the worker may fetch images that none of its tasks use.
 pub const PREFETCH_LABEL: &str = "skep.prefetch";
 
-/// Whether a service with these labels waits for its image to be everywhere, or a node
-/// with them may have any.
+/// Returns true if these service or node labels enable `PREFETCH_LABEL`.
 pub fn is_prefetched(labels: &Labels) -> bool {
     labels.get(PREFETCH_LABEL).is_some_and(|is| is == "true")
 }
 
-/// What the user wants of a service.
+/// The desired state of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSpec {
@@ -474,14 +474,14 @@ pub struct ServiceSpec {
     pub mode: ServiceMode,
     pub update_config: Option<UpdateConfig>,
     pub rollback_config: Option<UpdateConfig>,
-    /// The old place of `TaskTemplate.Networks`.
+    /// Deprecated location of `TaskTemplate.Networks`.
     pub networks: Vec<NetworkAttachmentConfig>,
     pub endpoint_spec: Option<EndpointSpec>,
 }
 
-/// Privileges as the managers' log has them. In its first version they are an
-/// `Option` of three fields, which is coded as the first two kinds here: older
-/// ones read what says no more, and take the third for nothing else.
+/// Encoding of privileges in the Raft log. Version 1 stored an `Option` of three fields, which
+/// encodes exactly like the first two variants of `Coded`. Older versions can therefore read
+/// privileges that use no newer field, and reject the third variant instead of misreading it.
 mod privileges {
     use super::{Privileges, SeccompOpts, SelinuxContext};
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -529,7 +529,7 @@ mod privileges {
     }
 }
 
-/// Fractions as millionths.
+/// Stores a fraction as millionths. JSON uses a float.
 mod ratio {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -541,7 +541,7 @@ mod ratio {
         }
     }
 
-    /// Out of range stays out of range, for validation to name it.
+    /// Keeps out-of-range values out of range, so that validation reports them.
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<i32, D::Error> {
         if from.is_human_readable() {
             f64::deserialize(from).map(|ratio| (ratio * 1e6).round() as i32)
@@ -558,7 +558,7 @@ mod tests {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Now(#[serde(with = "privileges")] Option<Privileges>, u8);
 
-    /// As it was in the first version.
+    /// The layout of log version 1.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Then(Option<First>, u8);
 
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn privileges_are_coded_as_ever_unless_they_say_more() {
+    fn privileges_keep_the_v1_encoding_unless_newer_fields_are_set() {
         assert_eq!(bytes(&Now(None, 7)), bytes(&Then(None, 7)));
         let seccomp = Some(SeccompOpts {
             mode: "custom".into(),

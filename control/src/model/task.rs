@@ -1,9 +1,9 @@
-//! Task states and who may move a task from one to another.
+//! Task states and the owner of each state transition.
 
 use super::*;
 
-/// Where a task is. States only go forward: of two reports the larger is
-/// right. The numbers leave gaps as swarmkit's do, so that new states fit.
+/// A task's lifecycle state. States only advance, so of two reports the greater one wins. As in
+/// swarmkit, the numbers leave gaps for new states.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -13,48 +13,48 @@ pub enum TaskState {
     /// Created, no node yet.
     #[default]
     New = 0,
-    /// Waits for a node that fits.
+    /// Waiting for a suitable node.
     Pending = 64,
-    /// Has a node, which does not know yet.
+    /// Assigned to a node that has not received it yet.
     Assigned = 192,
-    /// The node has it.
+    /// The node has received it.
     Accepted = 256,
-    /// Image, root file system and network are being made.
+    /// The node is preparing the image, root file system and network.
     Preparing = 320,
-    /// Could start at once; held until wanted.
+    /// Prepared, and held until its desired state is `Running`.
     Ready = 384,
     /// The process is starting, or waits for its first healthy probe.
     Starting = 448,
     Running = 512,
     /// Exited with 0.
     Complete = 576,
-    /// Stopped because it was asked to.
+    /// Stopped on request.
     Shutdown = 640,
     /// Exited with another code, was killed or turned unhealthy.
     Failed = 704,
     /// Could not be prepared: no image, bad mount.
     Rejected = 768,
-    /// To be erased once its node has stopped it.
+    /// To be deleted once its node has stopped it.
     Remove = 800,
-    /// Its node was gone for too long.
+    /// Its node was down for too long.
     Orphaned = 832,
 }
 
-/// Who may move a task on.
+/// The component that may advance a task's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mover {
-    /// Decides that there is a task, and where.
+    /// The leader, which creates and schedules tasks.
     Leader,
-    /// The node that has it, and no one else.
+    /// Only the node that the task is assigned to.
     Node,
-    /// It is over.
+    /// The state is terminal.
     Nobody,
 }
 
 impl TaskState {
-    /// The only writer of what comes next. Each state has one, so two can
-    /// never disagree; the node may pass over states, since what it finds
-    /// after a restart can be further on than it knew.
+    /// Returns the only component that may advance this state. With one owner per state, two
+    /// writers can never conflict. The node may skip states, because after a restart a task can be
+    /// further along than last recorded.
     pub fn mover(self) -> Mover {
         match self {
             Self::New | Self::Pending => Mover::Leader,
@@ -73,17 +73,17 @@ impl TaskState {
         }
     }
 
-    /// Whether `who` may move a task from here to `next`.
+    /// Returns true if `who` may move a task from this state to `next`.
     pub fn may_become(self, next: Self, who: Mover) -> bool {
         self < next && self.mover() == who
     }
 
-    /// Nothing runs and nothing will.
+    /// Returns true if the task is not running and never will again.
     pub fn is_terminal(self) -> bool {
         self > Self::Running
     }
 
-    /// The API's word.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::New => "new",

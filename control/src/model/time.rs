@@ -1,4 +1,4 @@
-//! Wall time as data. Nothing here reads a clock: the shell passes the time in.
+//! Time types. This module never reads a clock: the caller passes the time in.
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
@@ -7,16 +7,16 @@ use std::fmt;
 /// Nanoseconds in a second.
 pub const SECOND: i64 = 1_000_000_000;
 
-/// Milliseconds on this node's monotonic clock, which runs while the machine
-/// sleeps (`CLOCK_BOOTTIME`) and starts anew with the machine. Every decision
-/// about time is made on it.
+/// Milliseconds on this node's monotonic clock (`CLOCK_BOOTTIME`), which keeps running during
+/// suspend and resets at boot. All timing decisions use it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// Later by a duration of the API (nanoseconds, negative as zero), rounded up.
+    /// Adds an API duration in nanoseconds, rounded up to milliseconds. A negative duration counts
+    /// as zero.
     pub fn plus_nanos(self, nanos: i64) -> Self {
         let nanos = u64::try_from(nanos).unwrap_or(0);
         Self(self.0.saturating_add(nanos.div_ceil(1_000_000)))
@@ -30,9 +30,9 @@ impl Millis {
     }
 }
 
-/// Nanoseconds since 1970-01-01 UTC; for people to read, never to decide by.
-/// RFC 3339 with nanoseconds in JSON, a number elsewhere. Zero is Docker's
-/// "never", `0001-01-01T00:00:00Z` in JSON.
+/// Nanoseconds since 1970-01-01 UTC. For display only, never for decisions. Serialized as RFC 3339
+/// with nanoseconds in JSON and as a number elsewhere. Zero is Docker's "never",
+/// `0001-01-01T00:00:00Z` in JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallTime(pub i64);
 

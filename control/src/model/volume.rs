@@ -1,13 +1,13 @@
-//! Volumes stay on the node that made them. A service whose tasks are to stay
-//! with theirs says so by a label.
+//! Volumes are local to the node that created them. A service label keeps a service's tasks on the
+//! nodes that hold their volumes.
 
 use super::*;
 
-/// Opts a service in: `true`.
+/// Service label that makes the service sticky if `true`.
 pub const STICKY_LABEL: &str = "skep.sticky";
 
-/// Whether the tasks of a service with these labels stay with their volumes:
-/// one that replaces another goes to the same node, or waits for it.
+/// Returns true if a service with these labels is sticky: a replacement task goes to the same node
+/// as its predecessor, or waits for that node.
 pub fn is_sticky(labels: &Labels) -> bool {
     labels.get(STICKY_LABEL).is_some_and(|is| is == "true")
 }
