@@ -1,9 +1,10 @@
-//! Quotes in an address, as many scripts write them:
-//! `curl -g --unix-socket … 'http://x/containers/json?filters={"status":["running"]}'`.
+//! Percent-encodes quotes and angle brackets in the request line. Many scripts send them raw: `curl
+//! -g --unix-socket … 'http://x/containers/json?filters={"status":["running"]}'`.
 //!
-//! Go's server takes them and hyper refuses them, so it reads them escaped.
-//! Invariant: only the first line of a request's head is changed. Bodies are told
-//! by their length; after one without, or a change of protocol, nothing is.
+//! Go's HTTP server accepts them but hyper does not, so they are escaped before hyper reads them.
+//!
+//! Invariant: only the request line is changed. Bodies are delimited by `Content-Length`. After a
+//! body of unknown length or a protocol upgrade, everything passes through unchanged.
 
 use super::body::move_on;
 use super::server::HEAD_BYTES_MAX;
@@ -13,24 +14,24 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Bytes of a head that are read at a time: most have fewer.
+/// Read size for a request head. Most heads are smaller.
 const PIECE_BYTES: usize = 2048;
 
-/// A client's connection.
+/// A client connection whose request lines are escaped as they are read.
 pub(super) struct Escaped<S> {
     stream: S,
     next: Next,
-    /// Read and not yet given.
+    /// Bytes read from the client but not yet returned to the reader.
     left: Bytes,
 }
 
-/// What the client sends next.
+/// The input expected next from the client.
 enum Next {
-    /// A head, of which so much is here.
+    /// A request head, with the bytes received so far.
     Head(Vec<u8>),
-    /// So many bytes of a body.
+    /// A body, with the number of bytes remaining.
     Body(u64),
-    /// What is passed on as it is, to the end.
+    /// All remaining input passes through unchanged.
     Rest,
 }
 
@@ -43,7 +44,7 @@ impl<S> Escaped<S> {
         }
     }
 
-    /// A head is here, and what came with it.
+    /// Processes a complete head of `length` bytes and any bytes read after it.
     fn begin(&mut self, mut head: Vec<u8>, length: usize) {
         let more = head.split_off(length);
         self.next = what_follows(&head);
@@ -53,13 +54,13 @@ impl<S> Escaped<S> {
         self.left = left.into();
     }
 
-    /// So many bytes after a head are passed on.
+    /// Advances the state by `count` bytes that follow a head.
     fn pass(&mut self, count: usize) {
         let count = count as u64;
         self.next = match self.next {
             Next::Body(length) if count < length => Next::Body(length - count),
             Next::Body(length) if count == length => Next::Head(Vec::new()),
-            // Who does not wait for an answer has to write as the rule says.
+            // Pipelined requests are not escaped, so they must be valid as sent.
             _ => Next::Rest,
         };
     }
@@ -84,7 +85,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaped<S> {
             if count == 0 && head.is_empty() {
                 return Poll::Ready(Ok(0));
             }
-            // An end may have begun with what came before.
+            // The blank line that ends the head may have started in the previous read.
             let looked_at = head.len().saturating_sub(2);
             head.extend(piece.iter().take(count));
             let is_over = count == 0 || head.len() >= HEAD_BYTES_MAX;
@@ -124,7 +125,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Escaped<S> {
     }
 }
 
-/// Where the empty line ends that ends a head; the lines may lack a `\r`.
+/// Returns the offset after the blank line that ends a head. The `\r` is optional.
 fn end_of_head(head: &[u8], from: usize) -> Option<usize> {
     let new = head.get(from..).unwrap_or_default();
     let after = |line: &[u8]| {
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
     use smol::io::AsyncReadExt;
 
-    /// What is read of what comes in four pieces.
+    /// Returns the escaped form of input that arrives in four reads.
     fn read(pieces: [&str; 4]) -> String {
         let [a, b, c, d] = pieces.map(str::as_bytes);
         let mut stream = Escaped::new(a.chain(b).chain(c).chain(d));
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_are_escaped_in_each_requests_line_and_nowhere_else() {
+    fn quotes_are_escaped_only_in_request_lines() {
         let read_of = read([
             "GET /a?f={\"b\"} HTTP/1.1\r\nA: \"\r\n\r\n",
             "POST /c?<\" HTTP/1.1\r\nContent-Length: 9\r\n\r\n\"\n\n",
@@ -195,14 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn a_head_may_come_in_pieces_or_not_to_its_end() {
+    fn handles_a_fragmented_or_truncated_head() {
         let pieces = ["G", "ET /\" HTTP/1.1\r", "\n\r", "\nx"];
         assert_eq!(read(pieces), "GET /%22 HTTP/1.1\r\n\r\nx");
         assert_eq!(read(["GET /\"", "", "", ""]), "GET /%22");
     }
 
     #[test]
-    fn another_protocol_is_left_alone() {
+    fn input_after_an_upgrade_or_chunked_body_is_unchanged() {
         for header in ["Upgrade: tcp", "transfer-encoding: chunked"] {
             let head = format!("POST /a HTTP/1.1\r\n{header}\r\n\r\n");
             let head = head.as_str();

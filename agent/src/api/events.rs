@@ -1,5 +1,4 @@
-//! `GET /events`: what happened and what happens, a JSON value a line: of this
-//! node, and of the swarm that it is in.
+//! `GET /events`: streams past and live events of this node and its swarm, one JSON value per line.
 
 use super::call::Call;
 use super::filters::Filters;
@@ -19,9 +18,9 @@ use std::collections::BTreeMap;
 use std::task::Poll;
 use std::time::Duration;
 
-/// A watcher whose leader is gone looks for the next one so often.
+/// Delay before a watcher that lost the leader reconnects.
 const LEADER_PAUSE: Duration = Duration::from_secs(1);
-/// Longest line that is taken from another node; an event has some kilobytes.
+/// Longest line accepted from another node. An event is a few kilobytes.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
 const FILTERS: &[&str] = &[
@@ -67,7 +66,7 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     let live = until_time(events.live, until);
     let all = smol::stream::iter(past).chain(live);
     let wants_swarm = filters.any("scope", |wanted| wanted == "swarm");
-    // Another node asks what this one's own client cannot: the swarm's only.
+    // Other nodes get only swarm events; they have their own local events.
     let only_swarm = call.origin.is_node();
     let is_trusted = call.origin.is_trusted();
     let own = all
@@ -81,7 +80,7 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     if only_swarm || !is_worker || !wants_swarm {
         return Ok(reply::flowing(reply::JSON, own));
     }
-    // Managers see the swarm's events themselves, a worker asks one.
+    // Managers generate swarm events themselves. A worker streams them from the leader.
     let watch = Watch {
         node: call.node,
         filters: swarm_filters(&raw),
@@ -98,8 +97,8 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::flowing(reply::JSON, both(own, theirs)))
 }
 
-/// What either of two streams brings, until both have ended. The library's own
-/// merge never ends, and asks a stream again that has.
+/// Merges two streams and ends when both have ended. The merge in `smol::stream` never ends and
+/// polls finished streams again.
 fn both<T: 'static>(
     one: impl Stream<Item = T> + Send + 'static,
     other: impl Stream<Item = T> + Send + 'static,
@@ -121,7 +120,7 @@ fn both<T: 'static>(
     })
 }
 
-/// A client's filters, for the swarm's events only.
+/// Returns the client's filters, restricted to the swarm scope.
 fn swarm_filters(raw: &str) -> String {
     let mut filters = serde_json::from_str(raw).unwrap_or_else(|_| json!({}));
     if let Some(members) = filters.as_object_mut() {
@@ -130,22 +129,21 @@ fn swarm_filters(raw: &str) -> String {
     filters.to_string()
 }
 
-/// The swarm's events as a worker gets them: from the leader, and from the
-/// next one when that is gone.
+/// A worker's stream of swarm events from the leader. Reconnects after a leader change.
 struct Watch<B> {
     node: B,
     filters: String,
-    /// Nothing before is wanted, or was not told yet.
+    /// Earlier events were either not requested or already delivered.
     since: Option<WallTime>,
     until: Option<WallTime>,
     lines: Option<smol::stream::Boxed<Result<Bytes>>>,
-    /// The begin of a line whose end is not here yet.
+    /// Received bytes that have not yet been returned as a line.
     part: Vec<u8>,
     sightings: Sightings,
 }
 
 impl<B: Backend> Watch<B> {
-    /// The next line; `None` at the end of the time that is asked for.
+    /// Returns the next line, or `None` at the end of the requested period.
     async fn next(&mut self) -> Option<Vec<u8>> {
         loop {
             if let Some(at) = self.part.iter().position(|byte| *byte == b'\n') {
@@ -173,7 +171,7 @@ impl<B: Backend> Watch<B> {
         }
     }
 
-    /// The next leader is asked from after the last event that came.
+    /// Returns false for a duplicate event. Advances `since` so that a reconnect resumes after it.
     fn is_news(&mut self, line: &[u8]) -> bool {
         let told = serde_json::from_slice::<Value>(line).unwrap_or_default();
         let time = told.get("timeNano").and_then(Value::as_i64);
@@ -198,7 +196,7 @@ impl<B: Backend> Watch<B> {
             time("until", self.until)
         );
         match pass_on::fetch(&self.node, &uri).await {
-            // It leads itself now, or left the swarm: its own log tells.
+            // This node became the leader or left the swarm, so its own event log applies.
             Ok(None) => return None,
             Ok(Some(answered)) => self.lines = answered.into_stream().await.ok(),
             Err(error) => log::debug!("events of the swarm: {error}"),
@@ -210,20 +208,20 @@ impl<B: Backend> Watch<B> {
     }
 }
 
-/// Which nodes are there and who leads, as it was told last. Every manager sees
-/// that itself, at another moment: the next leader would tell it again.
+/// The last reported state and leader flag of each node. Managers observe these changes at
+/// different times, so a new leader could report one again.
 #[derive(Default)]
 struct Sightings(BTreeMap<(String, &'static str), String>);
 
 impl Sightings {
-    /// Whether an event says something else than was told.
+    /// Records an event and returns false if it repeats the last reported value.
     fn are_other(&mut self, event: &Value) -> bool {
         let text = |path: &str| event.pointer(path).and_then(Value::as_str);
         let id = text("/Actor/ID").unwrap_or_default();
         if text("/Action") == Some("remove") {
             self.0.retain(|(node, _), _| node != id);
         }
-        // None has both.
+        // No event has both attributes.
         for what in ["state.new", "leader.new"] {
             if let Some(now) = text(&format!("/Actor/Attributes/{what}")) {
                 let before = self.0.insert((id.to_owned(), what), now.to_owned());
@@ -234,7 +232,7 @@ impl Sightings {
     }
 }
 
-/// Before the next try, if there is time for one.
+/// Waits before a retry. Returns `None` if `until` has passed.
 async fn pause(until: Option<WallTime>) -> Option<()> {
     if until.is_some_and(|until| until <= time::now()) {
         return None;
@@ -243,7 +241,7 @@ async fn pause(until: Option<WallTime>) -> Option<()> {
     Some(())
 }
 
-/// The stream up to a moment, that may be past already.
+/// Ends the stream at `until`, which may already be in the past.
 fn until_time(
     live: smol::stream::Boxed<Event>,
     until: Option<WallTime>,
@@ -267,7 +265,7 @@ fn until_time(
 fn is_wanted(filters: &Filters, event: &Event) -> bool {
     let kind = event.kind.as_str();
     let name = event.attributes.get("name").map_or("", String::as_str);
-    // A filter named like a kind wants that kind, and this object of it.
+    // A filter named after an event type selects that type and one object of it.
     let of = |key: &str, test: &dyn Fn(&str) -> bool| {
         !filters.contains(key) || kind == key && filters.any(key, test)
     };
@@ -278,7 +276,7 @@ fn is_wanted(filters: &Filters, event: &Event) -> bool {
         event.id == wanted || own == wanted || bare(own) == wanted || bare(&event.id) == wanted
     };
     let network = |wanted: &str| object(wanted);
-    // A container's and an image's events both have an image.
+    // The image filter applies to both container and image events.
     let of_image = !filters.contains("image")
         || matches!(event.kind, EventKind::Image | EventKind::Container)
             && filters.any("image", image);
@@ -323,7 +321,7 @@ fn event_json(event: &Event) -> Value {
         "time": event.time.0.div_euclid(SECOND),
         "timeNano": event.time.0,
     });
-    // The old form, for the kinds that were there then.
+    // Legacy fields, which exist only for container and image events.
     if let Some(members) = value.as_object_mut() {
         if matches!(event.kind, EventKind::Container | EventKind::Image) {
             members.insert("status".into(), event.action.as_str().into());
@@ -384,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_in_one() {
+    fn event_json_has_current_and_legacy_fields() {
         assert_eq!(
             event_json(&event()),
             json!({
@@ -398,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn two_streams_end_when_both_have_and_none_is_asked_after_its_end() {
+    fn merge_ends_after_both_streams_and_never_polls_a_finished_one() {
         let counted = |to: usize| {
             let next = move |at: usize| async move { (at < to).then_some((at, at + 1)) };
             smol::stream::unfold(0, next)
@@ -410,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_leaders_see_is_told_once() {
+    fn an_event_seen_by_two_leaders_is_reported_once() {
         let mut sightings = Sightings::default();
         let mut is_told = |action: &str, attributes: Value| {
             let actor = json!({"ID": "n", "Attributes": attributes});
@@ -428,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_in_the_past_ends_the_stream() {
+    fn an_until_time_in_the_past_ends_the_stream() {
         let live: smol::stream::Boxed<Event> = Box::pin(smol::stream::pending());
         let mut live = until_time(live, Some(WallTime(1)));
         assert_eq!(smol::future::block_on(live.next()), None);

@@ -1,4 +1,4 @@
-//! The `/exec` routes, and making an exec in a container.
+//! The `/exec` routes and `POST /containers/{id}/exec`.
 
 use super::call::Call;
 use super::containers::terminal_size;
@@ -62,7 +62,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(reply::created(&json!({"Id": id})))
 }
 
-/// Rows and columns; anything else, and zero, is none.
+/// Parses `[rows, columns]`. Returns `None` for any other length or a zero.
 fn size(console: &[u16]) -> Option<TerminalSize> {
     match *console {
         [rows, columns] if rows > 0 && columns > 0 => Some(TerminalSize { rows, columns }),

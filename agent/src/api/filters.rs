@@ -1,4 +1,4 @@
-//! The `filters` parameter: which objects a list, a prune or a watch is about.
+//! The `filters` query parameter of the list, prune and events routes.
 
 use crate::error::{Error, Result};
 use regex::RegexBuilder;
@@ -6,17 +6,17 @@ use serde_json::Value;
 use skep_control::model::Labels;
 use std::collections::BTreeMap;
 
-/// Bytes of a compiled name pattern; it comes from outside.
+/// Size limit for a compiled name pattern, which is untrusted input.
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 
-/// Key → wanted values. Keys are joined by "and", values of a key by "or"
-/// (labels by "and").
+/// Maps each key to its values. Keys are combined with AND, and the values of one key with OR
+/// (labels with AND).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Filters(BTreeMap<String, Vec<String>>);
 
 impl Filters {
-    /// Both of Docker's forms, `{"k":{"v":true}}` and `{"k":["v"]}`. A key not
-    /// in `known` is refused.
+    /// Parses both of Docker's forms, `{"k":{"v":true}}` and `{"k":["v"]}`. Rejects keys not in
+    /// `known`.
     pub(super) fn parse(raw: &str, known: &[&str]) -> Result<Self> {
         if raw.is_empty() {
             return Ok(Self::default());
@@ -54,18 +54,18 @@ impl Filters {
         self.0.contains_key(key)
     }
 
-    /// No such key, or the value is one of its values.
+    /// Returns true if the key is absent or `value` equals one of its values.
     pub(super) fn exact(&self, key: &str, value: &str) -> bool {
         self.any(key, |wanted| wanted == value)
     }
 
-    /// No such key, or the value starts with one of its values (ids).
+    /// Returns true if the key is absent or `value` starts with one of its values. Used for IDs.
     pub(super) fn prefix(&self, key: &str, value: &str) -> bool {
         self.any(key, |wanted| value.starts_with(wanted))
     }
 
-    /// No such key, or one of its values, read as a regular expression, is
-    /// found in the value (names). What is no expression is looked for as it is.
+    /// Returns true if the key is absent or one of its values matches `value` as a regular
+    /// expression. An invalid expression is matched as a substring. Used for names.
     pub(super) fn pattern(&self, key: &str, value: &str) -> bool {
         self.any(key, |wanted| {
             match RegexBuilder::new(wanted)
@@ -78,7 +78,7 @@ impl Filters {
         })
     }
 
-    /// No such key, or `test` holds for one of its values.
+    /// Returns true if the key is absent or `test` accepts one of its values.
     pub(super) fn any(&self, key: &str, test: impl FnMut(&str) -> bool) -> bool {
         match self.0.get(key) {
             None => true,
@@ -86,14 +86,14 @@ impl Filters {
         }
     }
 
-    /// Every `k` or `k=v` under the key holds for these labels.
+    /// Returns true if the labels match every `k` or `k=v` under the key.
     pub(super) fn labels(&self, key: &str, labels: &Labels) -> bool {
         self.values(key)
             .iter()
             .all(|wanted| has_label(wanted, labels))
     }
 
-    /// No `k` or `k=v` under the key holds for these labels (`label!`).
+    /// Returns true if the labels match no `k` or `k=v` under the key (`label!`).
     pub(super) fn no_labels(&self, key: &str, labels: &Labels) -> bool {
         !self
             .values(key)
@@ -101,7 +101,7 @@ impl Filters {
             .any(|wanted| has_label(wanted, labels))
     }
 
-    /// A key that has one boolean.
+    /// Parses a key that takes a single boolean.
     pub(super) fn flag(&self, key: &str) -> Result<Option<bool>> {
         match self.values(key) {
             [] => Ok(None),
@@ -113,7 +113,7 @@ impl Filters {
         }
     }
 
-    /// Refuses values that are none of the known ones, in any case of letters.
+    /// Rejects values that are not in `known`, ignoring case.
     pub(super) fn only(&self, key: &str, known: &[&str]) -> Result<()> {
         let is_known = |value: &&String| known.iter().any(|k| value.eq_ignore_ascii_case(k));
         match self.values(key).iter().find(|value| !is_known(value)) {
@@ -122,7 +122,7 @@ impl Filters {
         }
     }
 
-    /// The refusal of a value.
+    /// Returns the error for an invalid filter value.
     pub(super) fn bad_value(key: &str, values: &[String]) -> Error {
         Error::invalid(format!("invalid filter '{key}=[{}]'", values.join(" ")))
     }
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_and_unknown_keys() {
+    fn parses_both_forms_and_rejects_unknown_keys() {
         let known = ["label", "name"];
         let map = Filters::parse(r#"{"label":{"a=b":true,"c":true}}"#, &known).unwrap();
         let list = Filters::parse(r#"{"label":["a=b","c"]}"#, &known).unwrap();

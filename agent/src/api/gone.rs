@@ -1,8 +1,7 @@
-//! Whether a client is still there.
+//! Detects that a client has disconnected.
 //!
-//! One that has said all may close its side of the connection and wait for the
-//! answer: `nc -N` does, and `docker attach` without input. So the end of what
-//! it says is not its end, and only the socket tells that nobody listens.
+//! A client may half-close the connection and still wait for the response, as `nc -N` and `docker
+//! attach` without stdin do. EOF therefore does not imply a disconnect; only `POLLHUP` does.
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use smol::Async;
@@ -10,14 +9,13 @@ use smol::net::unix::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks at a client that said something, or will say nothing
-/// more. What it said last is taken in meanwhile.
+/// Poll interval once the socket is readable (data or EOF). Pending data is consumed in the
+/// meantime.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 type Socket = Async<std::os::unix::net::UnixStream>;
 
-/// Resolves when nobody is at the other end any more. Costs nothing while a
-/// client is silent.
+/// Resolves when the client has disconnected. Does not poll while the client is idle.
 pub(super) async fn gone(socket: UnixStream) {
     let socket: Arc<Socket> = socket.into();
     while socket.readable().await.is_ok() {
@@ -28,13 +26,13 @@ pub(super) async fn gone(socket: UnixStream) {
     }
 }
 
-/// Closed both ways, and all of it read.
+/// Returns true if the socket is closed in both directions and has no unread data.
 fn is_gone(socket: &Socket) -> bool {
     let at_once = Timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // That it is closed is told without being asked for.
+    // `poll` reports HUP even if no events are requested.
     let mut looked = [PollFd::new(socket, PollFlags::empty())];
     let told = rustix::event::poll(&mut looked, Some(&at_once));
     let [looked] = looked;
@@ -48,7 +46,7 @@ mod tests {
     use std::net::Shutdown;
 
     #[test]
-    fn who_only_stops_talking_is_there() {
+    fn a_half_closed_client_is_still_connected() {
         let (own, client) = UnixStream::pair().unwrap();
         let own: Arc<Socket> = own.into();
         assert!(!is_gone(&own));
@@ -59,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_gone_is_missed_without_a_word() {
+    fn detects_a_disconnect_without_any_data() {
         let (own, client) = UnixStream::pair().unwrap();
         drop(client);
         smol::future::block_on(gone(own));

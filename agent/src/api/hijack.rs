@@ -1,9 +1,10 @@
-//! Connections that a client takes over: attach and exec.
+//! Hijacked connections for attach and exec.
 //!
-//! Owns the pump between a connection and a process's stdio, and the keys that
-//! detach. Invariant: at most one piece of output is under way to a client; a
-//! slow one holds back its own stream only. Without an `Upgrade` header the
-//! connection cannot change hands, and the client gets the output alone.
+//! Copies data between the connection and a process's stdio, and detects the detach keys. Without
+//! an `Upgrade` header the connection cannot be hijacked, and the client gets only the output.
+//!
+//! Invariant: at most one output chunk is in flight per client, so a slow client stalls only its
+//! own stream.
 
 use super::call::Call;
 use super::gone::gone;
@@ -26,26 +27,24 @@ use std::task::{Context, Poll, ready};
 
 /// Bytes of stdin read at a time.
 const INPUT_BYTES: usize = 16 << 10;
-/// Keys in a detach sequence; the longest in use has three.
+/// Maximum length of a detach sequence. The longest in use has three keys.
 const DETACH_KEYS_MAX: usize = 16;
 /// ctrl-p, ctrl-q.
 const DETACH_KEYS_DEFAULT: &[u8] = &[16, 17];
 
-/// What kind of stdio goes over the connection.
+/// Stdio settings of a hijacked connection.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
     pub(super) tty: bool,
-    /// The output goes as it is, without frames. Follows the terminal, but for
-    /// an exec whose start says otherwise.
+    /// Sends output without stream framing. Equals `tty` unless an exec start request overrides it.
     pub(super) raw: bool,
-    /// The client's end of input closes the process's stdin; else it ends the
-    /// session.
+    /// If true, EOF from the client closes the process's stdin. Otherwise it ends the session.
     pub(super) close_stdin: bool,
     pub(super) detach_keys: Vec<u8>,
 }
 
-/// Answers with the switch and then runs `start` for the stdio to connect. A
-/// failure of `start` goes into the stream as text, as the status is out.
+/// Responds with 101 and then calls `start` to connect the stdio. The status is already sent by
+/// then, so an error from `start` is written to the stream as text.
 pub(super) fn hijack<B, F, A>(mut call: Call<B>, session: Session, start: F) -> Reply
 where
     F: FnOnce() -> A + Send + 'static,
@@ -62,7 +61,7 @@ where
         let (input, mut output) = smol::io::split(Taken(upgraded));
         match start().await {
             Ok(attached) => {
-                // Who sends input is missed by its end.
+                // With stdin attached, a disconnect is detected when reading the input.
                 let socket = socket.filter(|_| attached.input.is_none());
                 let pumped = pump(session, attached, input, output);
                 pumped.or(left(socket)).await;
@@ -82,7 +81,7 @@ where
     reply
 }
 
-/// Resolves when that client has gone, for all that is known.
+/// Resolves when the client disconnects. Never resolves without a socket.
 async fn left(socket: Option<UnixStream>) {
     match socket {
         Some(socket) => gone(socket).await,
@@ -110,7 +109,7 @@ where
     reply::flowing(content_type, futures_flatten(pieces))
 }
 
-/// A stream of one stream, as that stream.
+/// Flattens a stream of streams.
 fn futures_flatten<S, T>(streams: S) -> impl smol::stream::Stream<Item = T> + Send
 where
     S: smol::stream::Stream + Send,
@@ -151,8 +150,8 @@ where
     let _ = output.close().await;
 }
 
-/// Ends when the session shall end, and not before: a client that only ends
-/// its input still wants the output.
+/// Copies client input to stdin and returns only when the session must end. A client that only
+/// closes its input may still want the output.
 async fn feed<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer>, mut input: I) {
     let Some(mut stdin) = stdin else {
         return std::future::pending().await;
@@ -184,7 +183,7 @@ async fn feed<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer>, mut
     }
 }
 
-/// Watches the input for the keys that detach.
+/// Scans the input for the detach sequence.
 struct DetachKeys {
     keys: Vec<u8>,
     seen: usize,
@@ -195,8 +194,8 @@ impl DetachKeys {
         Self { keys, seen: 0 }
     }
 
-    /// What goes on to the process, and whether the sequence is complete. The
-    /// begin of a sequence is held back until it is one or is none.
+    /// Returns the bytes to forward and whether the sequence is complete. A partial match is held
+    /// back until it completes or fails.
     fn pass(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut out = Vec::with_capacity(input.len() + self.seen);
         for &byte in input {
@@ -220,7 +219,7 @@ impl DetachKeys {
     }
 }
 
-/// `ctrl-p,ctrl-q` or `a,b`; empty is the default.
+/// Parses a sequence such as `ctrl-p,ctrl-q` or `a,b`. An empty string selects the default.
 pub(super) fn parse_detach_keys(text: &str) -> Result<Vec<u8>> {
     if text.is_empty() {
         return Ok(DETACH_KEYS_DEFAULT.to_vec());
@@ -244,7 +243,7 @@ pub(super) fn parse_detach_keys(text: &str) -> Result<Vec<u8>> {
         .ok_or_else(|| Error::invalid(format!("Invalid detach keys ({text}) provided")))
 }
 
-/// The connection in the terms of futures-io.
+/// Adapts an upgraded connection to the futures-io traits.
 pub(super) struct Taken(pub(super) Upgraded);
 
 impl AsyncRead for Taken {
@@ -280,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detach_keys_are_read_as_docker_writes_them() {
+    fn parses_dockers_detach_key_syntax() {
         assert_eq!(parse_detach_keys("").unwrap(), [16, 17]);
         assert_eq!(
             parse_detach_keys("ctrl-a,b,ctrl-@,ctrl-\\").unwrap(),
@@ -292,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_sequence_is_passed_on_whole() {
+    fn an_incomplete_detach_sequence_is_forwarded() {
         let mut keys = DetachKeys::new(vec![16, 17]);
         assert_eq!(keys.pass(b"ab"), (b"ab".to_vec(), false));
         assert_eq!(keys.pass(&[16]), (vec![], false));
@@ -335,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_end_a_terminal_session() {
+    fn detach_keys_end_a_tty_session() {
         let attached = Attached {
             input: Some(Box::pin(smol::io::sink())),
             output: Box::pin(smol::stream::pending()),

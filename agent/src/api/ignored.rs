@@ -7,7 +7,7 @@ const NO_LABELS: &str = "skep does not apply SELinux or AppArmor labels";
 const KERNEL_MEMORY: &str = "Linux no longer limits kernel memory separately: use Memory";
 const CGROUP_V1: &str = "cgroup v2 has no such setting";
 
-/// A field's path and the reason. `*` stands for each element of a list.
+/// A field's path and the reason it is ignored. `*` stands for each element of a list.
 type Field = (&'static str, &'static str);
 
 const CONTAINER: &[Field] = &[
@@ -34,7 +34,7 @@ const ON_CGROUP_V2: &[Field] = &[
     ("HostConfig.OomKillDisable", CGROUP_V1),
 ];
 
-/// Below `TaskTemplate.ContainerSpec`.
+/// Paths are relative to `TaskTemplate.ContainerSpec`.
 const SERVICE: &[Field] = &[
     ("Privileges.SELinuxContext.User", NO_LABELS),
     ("Privileges.SELinuxContext.Role", NO_LABELS),
@@ -66,12 +66,12 @@ fn warnings(body: &Value, fields: &[Field]) -> Vec<String> {
         .collect()
 }
 
-/// Whether the field has another value than clients send by default.
+/// Returns whether the field differs from the value that clients send by default.
 fn is_set(value: &Value, path: &str) -> bool {
     let (first, rest) = path.split_once('.').unwrap_or((path, ""));
     match (first, value) {
         ("*", Value::Array(items)) => items.iter().any(|item| is_set(item, rest)),
-        // This one is a marker without members.
+        // `Runtime` is a marker object without members.
         ("Runtime", _) => value[first].is_object(),
         ("", Value::Null) => false,
         ("", Value::Bool(is)) => *is,
@@ -89,7 +89,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_fields_that_are_set_are_named() {
+    fn warns_only_about_fields_that_are_set() {
         let body = json!({"HostConfig": {"CpuCount": 0, "KernelMemory": 1, "OomKillDisable": true,
             "MemorySwappiness": -1, "Mounts": [{}, {"ClusterOptions": {"A": "b"}}]}});
         let names = |version| -> Vec<String> {

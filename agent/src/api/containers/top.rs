@@ -1,8 +1,7 @@
-//! `GET /containers/{id}/top`: the container's processes, as `ps` shows them.
+//! `GET /containers/{id}/top`: lists the container's processes in `ps` format.
 //!
-//! Docker runs the host's `ps` and keeps the lines of the container. A board
-//! may have none, so the default form is read from /proc here; other forms ask
-//! the host's `ps`.
+//! Docker runs the host's `ps` and keeps the container's lines. A node may not have `ps`, so the
+//! default format is built from /proc. Other formats run the host's `ps`.
 
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply};
@@ -13,7 +12,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Clock ticks a second in /proc; fixed in the kernel's interface.
+/// Clock ticks per second in /proc, fixed by the kernel ABI.
 const TICKS: u64 = 100;
 
 pub(super) async fn top<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -50,7 +49,7 @@ fn from_ps(args: &str, pids: &BTreeSet<u32>) -> Result<Table> {
         ))
     })?;
     if !output.status.success() {
-        // What follows is its help.
+        // Keep only the first line; the rest is usage text.
         let said = String::from_utf8_lossy(&output.stderr);
         let why = said.trim().lines().next().unwrap_or("it failed");
         return Err(Error::internal(format!("ps: {why}")));
@@ -58,7 +57,7 @@ fn from_ps(args: &str, pids: &BTreeSet<u32>) -> Result<Table> {
     parse_ps(&String::from_utf8_lossy(&output.stdout), pids)
 }
 
-/// The last column takes the rest of its line.
+/// Parses `ps` output and keeps the rows of `pids`. The last column takes the rest of the line.
 fn parse_ps(output: &str, pids: &BTreeSet<u32>) -> Result<Table> {
     let mut lines = output.lines();
     let titles: Vec<String> = lines
@@ -96,7 +95,7 @@ fn from_proc(pids: &BTreeSet<u32>) -> Table {
         stat.lines()
             .find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok())
     });
-    // A process that ended meanwhile is in no line.
+    // Skip processes that have exited in the meantime.
     let lines = pids
         .iter()
         .filter_map(|pid| process(*pid, &users, booted.unwrap_or(0)));
@@ -157,7 +156,7 @@ fn user_name(uid: &str, users: &str) -> String {
     named.unwrap_or_else(|| uid.to_owned())
 }
 
-/// `HH:MM` in UTC: boards have no time zone worth the name.
+/// Formats `HH:MM` in UTC, because nodes rarely have a meaningful time zone.
 fn clock(seconds: i64) -> String {
     format!(
         "{:02}:{:02}",
@@ -166,7 +165,7 @@ fn clock(seconds: i64) -> String {
     )
 }
 
-/// The device number of /proc in words: unix98 terminals are major 136 to 143.
+/// Names a terminal by its device number from /proc. Unix98 ptys have majors 136 to 143.
 fn terminal_name(device: i64) -> String {
     let (major, minor) = (
         (device >> 8) & 0xfff,
@@ -184,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_ps_are_kept_by_pid() {
+    fn filters_ps_output_by_pid() {
         let output = "  PID CMD\n   12 sh -c  sleep 1\n   13 sleep 1\n";
         let table = parse_ps(output, &BTreeSet::from([12])).unwrap();
         assert_eq!(table.titles, ["PID", "CMD"]);

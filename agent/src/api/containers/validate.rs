@@ -1,14 +1,14 @@
-//! Docker's rules for what a container may ask of its host, in its words.
+//! Validates a container's `HostConfig` with Docker's rules and error messages.
 
 use crate::backend::NodeFacts;
 use crate::error::{Error, Result};
 use skep_control::model::{Config, HostConfig, HostRestartPolicy, IMAGE_MOUNTS};
 use std::collections::BTreeSet;
 
-/// The least memory that Docker accepts as a limit, bytes.
+/// Smallest memory limit that Docker accepts, in bytes.
 const MEMORY_MIN: i64 = 6 << 20;
 
-/// Checks all of it but the resources; returns warnings.
+/// Validates everything except resource limits and returns the warnings.
 pub(super) fn host(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
     restart_policy(&host.restart_policy)?;
     let restarts = !matches!(host.restart_policy.name.as_str(), "" | "no");
@@ -53,7 +53,7 @@ pub(super) fn host(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
     network(config, host)
 }
 
-/// What no node gives, whatever it has.
+/// Rejects features that no node supports.
 fn absent(host: &HostConfig) -> Result<()> {
     if let Some(request) = host.device_requests.first() {
         let sets = request.capabilities.iter();
@@ -66,7 +66,7 @@ fn absent(host: &HostConfig) -> Result<()> {
         )));
     }
     if !host.storage_opt.is_empty() {
-        // Clients know these words, and try again without.
+        // Clients recognize this message and retry without the option.
         return Err(Error::invalid(
             "--storage-opt is supported only for overlay over xfs with 'pquota' mount option",
         ));
@@ -239,7 +239,7 @@ fn network(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// `80` or `80/tcp` as `80/tcp`.
+/// Validates a port and normalizes `80` to `80/tcp`.
 pub(super) fn port(text: &str) -> Result<String> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
@@ -252,7 +252,8 @@ pub(super) fn port(text: &str) -> Result<String> {
     Ok(format!("{number}/{protocol}"))
 }
 
-/// Checks limits, drops those this kernel cannot set, and says so.
+/// Validates resource limits. Drops those that this kernel cannot enforce and returns a warning for
+/// each.
 pub(super) fn checked_resources(host: &mut HostConfig, facts: &NodeFacts) -> Result<Vec<String>> {
     memory(host)?;
     cpu(host, facts)?;
@@ -318,7 +319,7 @@ pub(super) fn checked_resources(host: &mut HostConfig, facts: &NodeFacts) -> Res
     Ok(warnings)
 }
 
-/// Refuses a list of CPUs or memory nodes that names others than there are.
+/// Rejects a cpuset list that names unavailable CPUs or memory nodes.
 fn available(what: &str, set: &str, asked: &str, there: &str) -> Result<()> {
     if asked.is_empty() {
         return Ok(());
@@ -336,7 +337,7 @@ fn available(what: &str, set: &str, asked: &str, there: &str) -> Result<()> {
     Ok(())
 }
 
-/// What a list like `0-2,5` names.
+/// Expands a list such as `0-2,5`.
 fn members(list: &str) -> Option<BTreeSet<u16>> {
     let mut all = BTreeSet::new();
     for part in list.split(',') {
@@ -430,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_without_controllers_warns_and_goes_on() {
+    fn limits_without_a_cgroup_controller_are_dropped_with_a_warning() {
         let mut host = HostConfig {
             memory: 8 << 20,
             pids_limit: Some(10),
@@ -507,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_gives_is_refused() {
+    fn rejects_device_requests_storage_options_and_isolation() {
         assert!(absent(&HostConfig::default()).is_ok());
         let gpus = DeviceRequest {
             count: -1,

@@ -1,9 +1,9 @@
-//! `/skep/v1/bundles` and `/skep/v1/blobs`: images that come in a bundle, and
-//! what it takes to make one of images that are here.
+//! `/skep/v1/bundles` and `/skep/v1/blobs`: loads images from a bundle and serves the blobs needed
+//! to build one.
 //!
-//! Invariant: a swarm that says whose bundles it takes gets no others; a node
-//! that cannot ask its leader takes none. The stack in a bundle is its client's
-//! business, as any stack is.
+//! Invariant: a swarm with configured signing keys accepts only bundles signed by them, and a node
+//! that cannot reach its leader accepts none. The client deploys the bundle's stack, like any other
+//! stack.
 
 use super::transfer::{Progress, stream, tell_loaded};
 use super::{ask, pipe, registry};
@@ -22,12 +22,12 @@ use skep_images::{Digest, Hold, LoadProgress, Store};
 use smol::channel::bounded;
 use std::time::Duration;
 
-/// Of the swarm: minisign public keys with spaces between.
+/// Swarm label that lists the trusted minisign public keys, separated by spaces.
 const KEYS_LABEL: &str = "skep.bundle.keys";
-/// Blobs asked for at once: a bundle has at most so many.
+/// Maximum blobs per query, which is also the maximum in a bundle.
 const BLOBS_MAX: usize = 16 << 10;
-/// For the stack to follow its images, which may go to other nodes first: before that
-/// no service needs them.
+/// How long a bundle's images are protected from garbage collection. No service references them
+/// until the stack is deployed, and they may be sent to other nodes first.
 const DEPLOYING: Duration = Duration::from_secs(600);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -37,7 +37,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/blobs/{digest}", blob);
 }
 
-/// Takes in the images of a bundle, which may lack layers that are here.
+/// Loads the images of a bundle. The bundle may omit layers that are already present.
 async fn receive<B: Backend>(call: Call<B>) -> Result<Reply> {
     let quiet = call.query.flag("quiet");
     let meant = call.query.text("id").to_owned();
@@ -60,7 +60,7 @@ async fn receive<B: Backend>(call: Call<B>) -> Result<Reply> {
         })?;
         tell_loaded(&node, &received.images, say);
         let_go_later(&store, &received.new_images);
-        // The client deploys the stack that it read: it must be the signed one.
+        // The client deploys the stack that it read, which must be the signed one.
         if !meant.is_empty() && meant != received.bundle.to_string() {
             return Err(Error::invalid(
                 "the bundle's file changed while it was sent: deploy it again",
@@ -70,10 +70,9 @@ async fn receive<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-/// Lets a bundle's images go by themselves once no service needs them any more: else
-/// each version would stay, until the card is full and takes no other. That is written
-/// down at once, as the node may restart; who loads one meanwhile makes it theirs. For
-/// a thread that may block.
+/// Makes a bundle's images eligible for garbage collection once no service needs them. Otherwise
+/// old versions would fill the disk. The mark is persisted immediately because the node may
+/// restart; an explicit load of an image clears it. Blocks.
 fn let_go_later(store: &Store, images: &[Digest]) {
     let holds: Vec<Hold> = images.iter().map(|image| store.hold(image)).collect();
     let mut all = images.iter();
@@ -87,8 +86,8 @@ fn let_go_later(store: &Store, images: &[Digest]) {
     crate::threads::spawn(later).detach();
 }
 
-/// Has a layer come that the bundle leaves out, as an earlier one brought it to
-/// another node. For a thread that may block.
+/// Fetches a layer that the bundle omits because an earlier bundle delivered it to another node.
+/// Blocks.
 fn bring<B: Backend>(
     node: &B,
     layer: Digest,
@@ -108,15 +107,15 @@ fn bring<B: Backend>(
     smol::block_on(brought).map_err(|e| skep_images::Error::not_found(e.message))
 }
 
-/// Of a list of digests those that are not here: only they need to be sent.
+/// Returns the requested digests that are not stored here, so the client sends only those.
 async fn missing<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let blobs = asked(&mut call).await?;
     let missing = ask(&call.node, move |store| Ok(store.missing(&blobs))).await?;
     Ok(reply::json(&missing))
 }
 
-/// Of each in a list of digests the bytes that came before a cut: only what is
-/// behind them needs to be sent.
+/// Returns, for each digest, how many bytes arrived before an interrupted upload, so the client can
+/// resume from there.
 async fn begun<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let blobs = asked(&mut call).await?;
     let begun = ask(&call.node, move |store| {
@@ -153,7 +152,7 @@ async fn blob<B: Backend>(call: Call<B>) -> Result<Reply> {
     })))
 }
 
-/// Whose bundles the swarm takes; anybody's, if it says nothing.
+/// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
 async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     let told = pass_on::ask(node, Method::GET, "/swarm", None).await;
     let told = told.map_err(|e| e.within("whose bundles this swarm takes is not known"))?;
@@ -165,7 +164,7 @@ async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
             let keys = labels.and_then(|labels| labels.get(KEYS_LABEL));
             keys.and_then(Value::as_str).unwrap_or_default().to_owned()
         }
-        // This node leads, or is in no swarm.
+        // This node is the leader or is not in a swarm.
         None => {
             let labels = node.view(|view| view.managed().map(|swarm| swarm.spec.labels.clone()));
             let labels: Labels = labels.await.unwrap_or_default();
@@ -174,6 +173,6 @@ async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     };
     let keys = text.split_whitespace().map(str::parse);
     let keys: skep_images::Result<Vec<PublicKey>> = keys.collect();
-    // A key that cannot be read must not mean that none is needed.
+    // Fail closed: an invalid key must not disable the signature check.
     keys.map_err(|e| Error::from(e).within(format_args!("the swarm's label {KEYS_LABEL}")))
 }

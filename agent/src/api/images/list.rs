@@ -1,4 +1,4 @@
-//! `GET /images/json` and the images' part of `system df`.
+//! `GET /images/json` and the image section of `system df`.
 
 use super::{ask, shape};
 use crate::api::call::Call;
@@ -41,14 +41,14 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::json(&images))
 }
 
-/// The filters that need more than a look.
+/// The filters that need parsing.
 struct Wanted {
     dangling: Option<bool>,
     until: Option<WallTime>,
     patterns: Vec<Regex>,
 }
 
-/// Images made before and after others.
+/// Creation times of the images named in the `before` and `since` filters.
 #[derive(Clone, Copy, Default)]
 struct Bounds {
     before: Option<WallTime>,
@@ -82,7 +82,7 @@ impl Wanted {
         })
     }
 
-    /// The names to show of an image; `None` hides it.
+    /// Returns the tags to show for an image, or `None` if it is filtered out.
     fn tags(&self, image: &Image, filters: &Filters, bounds: Bounds) -> Option<Vec<String>> {
         let created = shape::created(image);
         let labels = &image.config.config.labels;
@@ -115,8 +115,8 @@ impl Wanted {
     }
 }
 
-/// Go's `path.Match`, which Docker compares names by. A pattern that is a
-/// whole name means its familiar form.
+/// Compiles a pattern with the syntax of Go's `path.Match`, which Docker uses for names. A valid
+/// reference is first converted to its familiar form.
 fn glob(text: &str) -> Result<Regex> {
     let familiar = text.parse::<Reference>().map(|name| name.familiar());
     let text = familiar.as_deref().unwrap_or(text);
@@ -149,7 +149,7 @@ fn glob(text: &str) -> Result<Regex> {
     Regex::new(&(pattern + "$")).map_err(|_| wrong())
 }
 
-/// The images' members of `system df`.
+/// Returns the image fields of `system df`.
 pub(in crate::api) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<Value> {
     let uses = node.image_uses().await;
     let usage = ask(node, Store::disk_usage).await?;
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_as_go_paths_do() {
+    fn reference_patterns_follow_go_path_match() {
         let matches = |pattern: &str, name: &str| {
             let wanted = Wanted {
                 dangling: None,

@@ -1,5 +1,5 @@
-//! The `/images` and `/distribution` routes: Docker's shapes around the image
-//! store, and what other nodes and registries (`registry`) have besides.
+//! The `/images` and `/distribution` routes. They expose the image store in Docker's format, along
+//! with images on other nodes and in registries (`registry`).
 
 mod bundles;
 mod list;
@@ -40,7 +40,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.delete("/images/{name...}", remove);
 }
 
-/// Asks the store on a thread that may block.
+/// Runs a store operation on a blocking thread.
 async fn ask<B, T, F>(node: &B, question: F) -> Result<T>
 where
     B: Backend,
@@ -51,7 +51,7 @@ where
     Ok(crate::threads::unblock(move || question(&store)).await?)
 }
 
-/// Makes known what happened to an image.
+/// Publishes an image event.
 fn publish<B: Backend>(node: &B, action: &str, id: &str, name: &str) {
     let mut attributes = Labels::new();
     if !name.is_empty() {
@@ -71,8 +71,7 @@ fn publish_with<B: Backend>(node: &B, action: &str, id: &str, attributes: Labels
     });
 }
 
-/// The `platform` parameter: JSON since 1.48, `os/arch/variant` in pull and
-/// import.
+/// Parses the `platform` parameter: JSON since API 1.48, or `os/arch/variant` in pull and import.
 fn platform<B>(call: &Call<B>) -> Result<Option<Platform>> {
     let text = match call.query.all("platform").as_slice() {
         [] | [""] => return Ok(None),
