@@ -1,5 +1,5 @@
-//! What a node tells of itself: versions, facts, events, disk usage; and how
-//! little memory a large image takes.
+//! Tests what a node reports (version, info, events, disk usage), remote access over TLS, and
+//! memory use with a large image.
 
 use serde_json::json;
 use skep_tests::{Board, Client, HOG, Lan, docker, run, run_for, sample, skep, until};
@@ -9,17 +9,15 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How much a load may add to the agent's memory, whatever the image's size.
-/// Bytes.
+/// Maximum growth of the agent's memory during a load, in bytes, regardless of image size.
 const LOAD_MEMORY_MAX: u64 = 24 << 20;
-/// The size of the large image. Bytes.
+/// Size of the large image, in bytes.
 const LARGE: u64 = 128 << 20;
-/// What that takes on a busy machine with a binary that is not optimised, at
-/// most.
+/// Timeout for importing, saving and loading the large image with a debug build on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 #[test]
-fn versions_and_facts_are_told() {
+fn reports_version_and_info() {
     let board = Board::start("one");
     board.load("busybox");
     board.docker(&["create", "--name", "cc", "busybox"]).ok();
@@ -43,7 +41,7 @@ fn versions_and_facts_are_told() {
             assert!(whole.contains(words), "{words}: {whole}");
         }
     }
-    // Older clients are spoken to in their own version, newer ones told so.
+    // Older API versions are served. Versions outside the supported range are rejected.
     for (version, status) in [
         ("1.24", 200),
         ("1.41", 200),
@@ -74,7 +72,7 @@ fn versions_and_facts_are_told() {
 }
 
 #[test]
-fn the_doctor_looks_at_node_and_swarm() {
+fn doctor_checks_the_node_and_the_swarm() {
     let board = Board::start("one");
     let found = board.skep(&["doctor"]);
     let is_fine = |line: &&str| line.starts_with("ok ") && line.contains(" agent ");
@@ -86,7 +84,7 @@ fn the_doctor_looks_at_node_and_swarm() {
 }
 
 #[test]
-fn top_without_a_container_is_about_nodes() {
+fn top_without_a_container_shows_node_usage() {
     let board = Board::start("one");
     board.skep(&["top"]).refuses("in no swarm");
     board.docker(&["swarm", "init"]).ok();
@@ -102,7 +100,7 @@ fn top_without_a_container_is_about_nodes() {
         .refuses("requires at least 1 argument");
 }
 
-/// Makes an authority in a folder, and a certificate of it for an address.
+/// Script that creates a CA in directory `$0` and issues a certificate for IP address `$1`.
 const CERTIFY: &str = "set -e; cd \"$0\"
     new='openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes'
     $new -x509 -days 2 -subj /CN=ca -keyout ca-key.pem -out ca.pem
@@ -112,7 +110,7 @@ const CERTIFY: &str = "set -e; cd \"$0\"
         -days 2 -extfile more -out cert.pem";
 
 #[test]
-fn clients_from_afar_prove_who_they_are() {
+fn remote_clients_need_a_trusted_tls_certificate() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
     let address = board.address().to_string();
     let certified = |name: &str| {
@@ -124,7 +122,7 @@ fn clients_from_afar_prove_who_they_are() {
         folder
     };
     let (friend, stranger) = (certified("friend"), certified("stranger"));
-    // He believes the board, which does not believe him.
+    // This client trusts the node, but the node does not trust the client's certificate.
     fs::copy(friend.join("ca.pem"), stranger.join("ca.pem")).expect("a file can be copied");
     let file = |name: &str| friend.join(name).to_string_lossy().into_owned();
     let (ca, cert, key) = (file("ca.pem"), file("cert.pem"), file("key.pem"));
@@ -141,14 +139,14 @@ fn clients_from_afar_prove_who_they_are() {
             let begin = ["env", "DOCKER_TLS_VERIFY=1", &folder, &program, "-H", &far];
             board.run(&[&begin[..], words].concat())
         };
-        // The end of what it is told arrives, and what it says after that.
+        // EOF on stdin reaches the container, and later output still reaches the client.
         let echo = ["run", "--rm", "-i", "busybox", "sh", "-c", "cat; echo far"];
         assert_eq!(say(&friend, &echo).ok(), "far");
         say(&stranger, &["ps"]).fails();
         board.run(&[program.as_str(), "-H", &far, "ps"]).fails();
     }
 
-    // A laptop brings a stack with its images the same way.
+    // A remote client can also deploy a bundle over TLS.
     board.docker(&["swarm", "init"]).ok();
     let (stack, bundle) = (file("shop.yml"), file("shop.skep"));
     fs::write(&stack, "services: {web: {image: 'web:1'}}").expect("a file can be written");
@@ -167,7 +165,7 @@ fn clients_from_afar_prove_who_they_are() {
 }
 
 #[test]
-fn a_life_is_told_in_events() {
+fn container_lifecycle_emits_events_in_order() {
     let board = Board::start("one");
     board.load("busybox");
     for client in Client::BOTH {
@@ -217,7 +215,7 @@ fn a_life_is_told_in_events() {
 }
 
 #[test]
-fn what_lies_on_the_disk_is_counted() {
+fn system_df_reports_disk_usage() {
     let board = Board::start("one");
     board.load("busybox");
     board.load("web1");
@@ -260,7 +258,7 @@ fn a_large_image_takes_little_memory() {
     let board = Board::start("one");
     let tree = board.folder().join("tree");
     fs::create_dir_all(&tree).expect("a folder");
-    // Sparse here, plain bytes in the archive.
+    // The file is sparse on disk but has its full size in the archive.
     let big = fs::File::create(tree.join("big")).expect("a file");
     big.set_len(LARGE).expect("its size");
     let peak = || {

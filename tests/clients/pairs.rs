@@ -1,12 +1,12 @@
-//! The pairs of flags that add to a service's lists and take away from them:
-//! whoever is told, docker's client or skep's, what is asked for is the same.
+//! Checks that the `--*-add` and `--*-rm` flags of `service update` produce the same spec with the
+//! docker and skep clients.
 
 use crate::told::Told;
 use serde_json::{Value, json};
 use skep_tests::{Board, Client};
 
-/// What flags are called without `-add` and `-rm`; what is added: two things,
-/// the first of them otherwise, a third; and what takes the first away.
+/// Each entry has the flag name without `-add` or `-rm`, four values to add, and the argument that
+/// removes the first value. The values are two items, a variant of the first, and a third item.
 const PAIRS: &[(&str, [&str; 4], &str)] = &[
     ("env", ["A=1", "B=2", "A=3", "C"], "A"),
     ("label", ["a=1", "b=2", "a=3", "c"], "a"),
@@ -135,7 +135,7 @@ const PAIRS: &[(&str, [&str; 4], &str)] = &[
     ),
 ];
 
-/// Not pairs by name, but lists as well. And what is no list at all.
+/// Flags for lists that have no add/rm pair, and flags for scalar values.
 const OTHERS: &[&str] = &[
     "--cap-add NET_ADMIN --cap-add CAP_SYS_TIME --cap-drop MKNOD",
     "--cap-drop NET_ADMIN --cap-add mknod",
@@ -173,7 +173,7 @@ const OTHERS: &[&str] = &[
 ];
 
 #[test]
-fn flags_of_an_update_come_to_the_same_by_either_client() {
+fn service_update_flags_give_the_same_spec_with_both_clients() {
     let board = Board::start("one");
     board.docker(&["swarm", "init"]).ok();
     for network in ["front", "back", "side"] {
@@ -206,11 +206,11 @@ fn flags_of_an_update_come_to_the_same_by_either_client() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// What came of one update: the flags, how the client ended, what it said, and
-/// the service's spec.
+/// Result of one update: the flags, the client's exit code, the first line of its stderr and the
+/// service spec.
 type Outcome = (String, i32, String, Value);
 
-/// The whole story, by one client.
+/// Runs all updates with one client.
 fn told(told: &Told) -> Vec<Outcome> {
     let mut all = Vec::new();
     for (flag, [first, second, other, third], gone) in PAIRS {
@@ -238,7 +238,7 @@ fn told(told: &Told) -> Vec<Outcome> {
     all
 }
 
-/// Without tasks: nothing but its user changes the service.
+/// Creates the service with zero replicas, so that only the test's updates change it.
 fn create(told: &Told) {
     let words = "service create -d -q --name x --replicas 0 --no-resolve-image busybox";
     told.say(&words.split(' ').collect::<Vec<_>>()).ok();
@@ -248,7 +248,7 @@ fn update(told: &Told, flags: &[&str]) -> Outcome {
     let words = ["service", "update", "-d", "-q", "--no-resolve-image"];
     let ran = told.say(&[&words[..], flags, &["x"]].concat());
     let mut spec = told.board.api("GET", "/services/x", None).json["Spec"].take();
-    // What Docker's client keeps in maps comes in another order each time.
+    // The docker client builds these lists from Go maps, so their order varies.
     for list in [
         "/TaskTemplate/ContainerSpec/Env",
         "/TaskTemplate/ContainerSpec/Secrets",
@@ -259,7 +259,7 @@ fn update(told: &Told, flags: &[&str]) -> Outcome {
             items.sort_by_key(Value::to_string);
         }
     }
-    // Behind the first line each tells how it is used itself.
+    // Compare only the first line. The rest is each client's own usage text.
     let said = ran.err.lines().next().unwrap_or_default().to_owned();
     (flags.join(" "), ran.code, said, spec)
 }

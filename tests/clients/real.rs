@@ -1,9 +1,9 @@
-//! Stack files of other projects: printed, deployed and refused as by Docker's
-//! client, and run.
+//! Checks that stack files from other projects are printed, deployed and rejected as by the docker
+//! client, and that they run.
 //!
-//! The files are not part of this repository, so these tests are ignored unless
-//! `tests/run` finds them. `SKEP_STACKS` names their directory, whose `expected`
-//! holds the output of `docker stack config` for each.
+//! The files are not part of this repository, so these tests are ignored unless `tests/run` finds
+//! them. `SKEP_STACKS` names their directory, whose `expected` holds the output of `docker stack
+//! config` for each.
 
 use crate::stacks::{config, printed};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What they were printed with.
+/// The environment in which the expected output was recorded.
 const VARIABLES: [(&str, &str); 6] = [
     ("HOME", "/root"),
     ("DOMAIN", "example.test"),
@@ -23,8 +23,8 @@ const VARIABLES: [(&str, &str); 6] = [
     ("HOSTNAME", "node1"),
 ];
 
-/// Files that are laid over others, by the ends of their names, and what that
-/// is expected to print.
+/// Stacks merged from two files: the base file's suffix, the override file's suffix and the name of
+/// the expected output.
 const MERGED: [(&str, &str, &str); 2] = [
     (
         "drupal-base.yml",
@@ -38,18 +38,17 @@ const MERGED: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// Those that are refused, by the ends of their names, and the right reasons:
-/// one or another where several things are wrong, as the clients need not look
-/// in the same order.
+/// Name suffixes of the stacks that must be rejected, with the accepted errors. A file with several
+/// faults lists several, because the clients may validate in a different order.
 const REFUSED: [(&str, &[&str]); 4] = [
-    // Halves, which name no image by themselves.
+    // Override files, which specify no image on their own.
     ("drupal-prod-override", &["no image specified"]),
     ("elk-override", &["no image specified"]),
     (
         "MERGE_elk+override",
         &["version mismatched between two composefiles : 3.7 and 3.3"],
     ),
-    // Every field there is, not all of which go together.
+    // Uses every field, including some that conflict.
     (
         "docker__cli__full-example",
         &[
@@ -60,8 +59,7 @@ const REFUSED: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// Those whose tasks need nothing of their node but their images, by the ends of
-/// their names.
+/// Name suffixes of the stacks whose tasks need only their images from the node.
 const CONTENT: [&str; 14] = [
     "dogvscat__prune",
     "drupal-base",
@@ -79,7 +77,7 @@ const CONTENT: [&str; 14] = [
     "traefik-v1",
 ];
 
-/// The option of an overlay that tells which number it was given.
+/// The overlay option that holds the allocated VXLAN ID.
 const VXLAN_ID: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// The directory of stack files.
@@ -95,7 +93,7 @@ fn real_files() -> PathBuf {
     directory
 }
 
-/// What makes each stack: its name under `expected`, and its files.
+/// Returns each stack's name under `expected` and its files.
 fn stacks(folder: &Path) -> Vec<(String, Vec<String>)> {
     let entries = fs::read_dir(folder).expect("the folder can be read");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -131,7 +129,7 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
     for (name, files) in &stacks {
         let names: Vec<&str> = files.iter().map(String::as_str).collect();
         let ran = config(&skep_tests::skep(), &folder, &names, &VARIABLES);
-        // A line of its log: time="T" level=warning msg="what it says".
+        // A docker log line has the form: time="T" level=warning msg="text".
         let said = expected(name, "stderr");
         let said = said.lines().map(|line| match line.split_once(" msg=\"") {
             Some((_, message)) => message.trim_end_matches('"').replace("\\\"", "\""),
@@ -141,7 +139,7 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
         let wanted = expected(name, "yml");
         let is_same = match wanted.is_empty() {
             true => ran.code != 0,
-            // Some name what lies above them.
+            // Some files refer to paths in the parent directory.
             false => {
                 ran.code == 0 && printed(&ran, &folder, "/corpus").replace(&above, "/") == wanted
             }
@@ -154,8 +152,8 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Both clients deploy each on a swarm whose only node takes no task: what is
-/// asked for is compared, and no image is needed.
+/// Both clients deploy each stack to a swarm whose only node is drained, so the specs can be
+/// compared without any images.
 #[test]
 #[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_become_the_services_that_dockers_client_makes() {
@@ -164,7 +162,7 @@ fn real_files_become_the_services_that_dockers_client_makes() {
     board.docker(&["swarm", "init"]).ok();
     let drain = ["node", "update", "--availability", "drain", "real"];
     board.docker(&drain).ok();
-    // A board's own: what they name beside them is to be there, too.
+    // Use a private copy, because the test creates the files that the stacks refer to.
     let folder = board.folder().join("of/other/people");
     copy(&real, &folder);
     let (mut wrong, mut deployed, mut refused) = (Vec::new(), 0, 0);
@@ -177,7 +175,7 @@ fn real_files_become_the_services_that_dockers_client_makes() {
             board.docker(&["stack", "rm", "real"]);
             (ran, there)
         });
-        // Others make what this one expects to be there.
+        // Remove the external objects, because other stacks create objects with the same names.
         for (noun, name) in provided {
             board.docker(&[noun, "rm", &name]).ok();
         }
@@ -202,8 +200,8 @@ fn real_files_become_the_services_that_dockers_client_makes() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Nobody here has their images: in the place of each is one that only waits,
-/// whatever it is told to do.
+/// The real images are not available, so each is replaced by an image that ignores its command and
+/// sleeps.
 #[test]
 #[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_run_with_stand_ins_for_their_images() {
@@ -265,7 +263,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What the files say, for what it needs. None when they are wrong.
+/// Parses the stack files to find the stack's dependencies. Returns `None` if they are invalid.
 fn read(folder: &Path, files: &[String]) -> Option<Stack> {
     let file = |name: &String| File {
         name: name.clone(),
@@ -285,13 +283,14 @@ fn read(folder: &Path, files: &[String]) -> Option<Stack> {
     Some(draft.finish(&texts).ok()?.stack)
 }
 
-/// Makes what a stack expects to be there, and says what was made in the swarm.
+/// Creates the external objects and files that a stack needs. Returns the kind and name of each
+/// swarm object created.
 fn provide(board: &Board, stack: &Stack) -> Vec<(&'static str, String)> {
     let mut made = Vec::new();
     for network in stack.networks.values() {
         if network.external.is_external {
             let words = ["network", "create", "-d", "overlay", "--attachable"];
-            // `bridge` is there already.
+            // Creating `bridge` fails because it already exists.
             if board.docker(&[&words[..], &[&network.name]].concat()).code == 0 {
                 made.push(("network", network.name.clone()));
             }
@@ -328,7 +327,7 @@ fn deploy(board: &Board, client: Client, folder: &Path, files: &[String]) -> Ran
     run(command.arg("real"))
 }
 
-/// All that there is of the stack, with names for ids.
+/// Returns all objects of the stack, with IDs replaced by names.
 fn there(board: &Board) -> Value {
     let filters = "filters=%7B%22label%22%3A%5B%22com.docker.stack.namespace%3Dreal%22%5D%7D";
     let mut names = Vec::new();
@@ -346,7 +345,7 @@ fn there(board: &Board) -> Value {
         let mut own = own.as_array_mut().map(std::mem::take).unwrap_or_default();
         for one in &mut own {
             match kind {
-                // What the swarm chose: who asks for nothing gets the next.
+                // Drop the values that the swarm allocates, which differ between deployments.
                 "networks" => {
                     let options = one["Options"].as_object_mut();
                     options.map(|options| options.remove(VXLAN_ID));
@@ -367,7 +366,7 @@ fn there(board: &Board) -> Value {
     serde_json::from_str(&text).expect("it still is JSON")
 }
 
-/// The first field that is not the same, and its two values.
+/// Describes the first field that differs, with both values.
 fn difference(theirs: &Value, ours: &Value) -> String {
     fn find(path: &str, theirs: &Value, ours: &Value) -> Option<String> {
         match (theirs, ours) {

@@ -1,5 +1,5 @@
-//! Registries: Debian's own, with passwords and with certificates, between both
-//! clients and two boards.
+//! Tests both clients and up to two nodes against Debian's `docker-registry`, with passwords and
+//! TLS.
 
 use skep_tests::{Beside, Board, Client, Cluster, Lan, run, skep, tells, until};
 use std::fs;
@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-/// As htpasswd writes it: `ann` with [`PASSWORD`].
+/// An htpasswd entry for the user `ann` with [`PASSWORD`].
 const USERS: &str = "ann:$2b$05$abcdefghijklmnopqrstuuz6NKafh6mWYvWiOmb1Fflr.sOKOP87u\n";
 const PASSWORD: &str = "not-in-any-log";
-/// Both in base64, as clients keep them.
+/// User name and password in base64, as stored in the client's `config.json`.
 const LOGIN: &str = "YW5uOm5vdC1pbi1hbnktbG9n";
 const PORT: u16 = 5000;
-/// A registry on a board of its own, whose agent does not run.
+/// A registry on its own node, where no agent runs.
 struct Registry {
     board: Board,
-    /// It ends with this.
+    /// The registry process, which is stopped on drop.
     _program: Beside,
     folder: PathBuf,
 }
 
 impl Registry {
-    /// With certificates of its own, or in plain HTTP.
+    /// Starts a registry that uses TLS with its own CA if `is_sealed`, and plain HTTP otherwise.
     fn start(lan: &Arc<Lan>, is_sealed: bool) -> Self {
         let board = Board::prepare(lan, "registry");
         let folder = board.folder().join("registry");
@@ -60,7 +60,7 @@ impl Registry {
     }
 }
 
-/// An authority, and a certificate of its for one address.
+/// Creates a CA and issues a certificate for `address`.
 fn certify(folder: &Path, address: &str) {
     let openssl = |line: &str| {
         let words = line.split_whitespace();
@@ -77,7 +77,7 @@ fn certify(folder: &Path, address: &str) {
     ));
 }
 
-/// A board that takes the registry without a certificate.
+/// Starts a node that has the registry configured as an insecure registry.
 fn customer(registry: &Registry) -> Board {
     let mut board = Board::prepare(registry.board.lan(), "one");
     board.flags(&["--insecure-registry", &registry.host()]);
@@ -126,7 +126,7 @@ fn push_and_pull(client: Client) {
     assert!(again.ok().contains("Image is up to date"), "{again}");
     say(&["rmi", &web]).ok();
     let pinned = format!("{host}/team/web@{digest}");
-    // What is absent comes by itself, by its digest, too.
+    // `run` pulls a missing image automatically, also by digest.
     let ran = say(&["run", "--rm", &pinned, "echo", "here"]);
     assert_eq!(ran.ok(), "here");
     say(&["logout", &host]).ok();
@@ -134,7 +134,7 @@ fn push_and_pull(client: Client) {
 }
 
 #[test]
-fn a_registry_is_known_by_its_certificate() {
+fn tls_registry_needs_its_ca_in_certs_d() {
     let registry = Registry::start(&Arc::new(Lan::new()), true);
     let (host, lan) = (registry.host(), registry.board.lan());
     let stranger = Board::start_in(lan, "stranger");
@@ -159,7 +159,7 @@ fn a_registry_is_known_by_its_certificate() {
     friend.docker(&["pull", &name]).ok();
 }
 
-/// A manager and a worker, and their registry.
+/// Starts a registry and a swarm of one manager and one worker that use it.
 fn two_customers() -> (Cluster, Registry) {
     let mut cluster = Cluster::apart(2);
     let registry = Registry::start(cluster[0].lan(), false);
@@ -173,9 +173,10 @@ fn two_customers() -> (Cluster, Registry) {
     (cluster, registry)
 }
 
-/// Both boards have the older one, and one of them under that name.
+/// When the registry stops, both nodes also have the older image, and one has it under the same
+/// tag.
 #[test]
-fn a_stack_follows_a_tag_that_moved_and_does_without_its_registry() {
+fn stack_deploy_follows_a_moved_tag_and_works_without_the_registry() {
     let (cluster, registry) = two_customers();
     let (host, maker) = (registry.host(), customer(&registry));
     let image = format!("{host}/web:latest");
@@ -219,14 +220,14 @@ fn a_stack_follows_a_tag_that_moved_and_does_without_its_registry() {
     runs("other", &digest);
 }
 
-/// Of what a push says.
+/// Extracts the digest from the output of `push`.
 fn digest_of(said: &str) -> String {
     let (_, digest) = said.split_once("digest: ").expect("a digest");
     digest.split(' ').next().expect("a word").to_owned()
 }
 
 #[test]
-fn a_services_login_goes_where_its_tasks_are() {
+fn service_registry_credentials_reach_the_nodes_of_its_tasks() {
     let (cluster, registry) = two_customers();
     let host = registry.host();
     let image = format!("{host}/busybox:1");
@@ -234,7 +235,7 @@ fn a_services_login_goes_where_its_tasks_are() {
     cluster[0].docker(&["tag", "busybox", &image]).ok();
     log_in(&cluster[0], Client::Docker, &host);
     cluster[0].docker(&["push", &image]).ok();
-    // Else one board would give it to the other.
+    // Remove the local image, or one node would fetch it from the other.
     let forget = |number: usize| {
         cluster[number].docker(&["image", "prune", "-af"]).ok();
     };
@@ -279,10 +280,10 @@ fn a_services_login_goes_where_its_tasks_are() {
             forget(number);
         }
     }
-    // For both boards, too, one pulls.
+    // Only one node pulls from the registry, even when both need the image.
     let is_one = |two: &[usize]| two[1] - two[0] == 1;
     assert!(asked.windows(2).all(is_one), "{asked:?}");
-    // Only one of them hears the login, and gives the other what it got by it.
+    // Only one node receives the credentials. It pulls the image and serves it to the other.
     let told = cluster[1].skep(&["image", "prefetch", &image]);
     told.refuses("no basic auth credentials");
     let told = cluster[0].skep(&["image", "prefetch", &image]);
@@ -295,7 +296,7 @@ fn a_services_login_goes_where_its_tasks_are() {
 }
 
 #[test]
-fn a_bundle_is_made_of_what_a_registry_has() {
+fn bundle_create_takes_images_from_a_registry() {
     let registry = Registry::start(&Arc::new(Lan::new()), false);
     let (host, board) = (registry.host(), customer(&registry));
     let image = format!("{host}/busybox:1");
@@ -304,7 +305,7 @@ fn a_bundle_is_made_of_what_a_registry_has() {
     log_in(&board, Client::Skep, &host);
     board.skep(&["push", &image]).ok();
 
-    // Where the registry is, nobody needs a node.
+    // Create the bundle on the registry's host, which shows that no agent is needed.
     let folder = &registry.folder;
     let path = |name: &str| folder.join(name).display().to_string();
     let login = format!(r#"{{"auths": {{"{host}": {{"auth": "{LOGIN}"}}}}}}"#);
@@ -337,7 +338,7 @@ fn a_bundle_is_made_of_what_a_registry_has() {
 }
 
 #[test]
-fn a_full_card_keeps_what_a_service_would_go_back_to() {
+fn image_gc_keeps_the_image_needed_for_a_rollback() {
     let registry = Registry::start(&Arc::new(Lan::new()), false);
     let (host, maker) = (registry.host(), customer(&registry));
     log_in(&maker, Client::Docker, &host);
@@ -352,7 +353,7 @@ fn a_full_card_keeps_what_a_service_would_go_back_to() {
         maker.docker(&["push", &name(tag)]).ok();
     }
     let mut board = Board::prepare(registry.board.lan(), "small");
-    // Fuller than that is every card.
+    // Every disk is more than 1% full.
     let full = ["--image-gc-high-threshold", "1"];
     board.flags(&[&["--insecure-registry", &host][..], &full].concat());
     board.start_agent();
@@ -394,7 +395,7 @@ fn a_full_card_keeps_what_a_service_would_go_back_to() {
     board.docker(&["service", "rollback", "-d", "app"]).ok();
     is_running(&board, "app:2");
 
-    // Without a task it is used by nobody, and nobody else has it.
+    // With zero replicas no container uses the image, and no other node or registry has a copy.
     board.docker(&["service", "scale", "-d", "app=0"]).ok();
     until("no container is left", || {
         board.docker(&["ps", "-aq"]).ok().is_empty().then_some(())
@@ -423,7 +424,7 @@ server.serve_forever()
 ";
 
 #[test]
-fn a_rate_limit_fails_a_pull_and_silences_the_tasks() {
+fn rate_limit_fails_a_pull_and_stops_tasks_from_retrying() {
     let board = crate::runtime::node();
     let server = board.program(&["python3", "-c", RATE_LIMITED]);
     until("it listens", || {
@@ -442,7 +443,7 @@ fn a_rate_limit_fails_a_pull_and_silences_the_tasks() {
         .skep(&[&create[..], &["absent", "localhost:5000/absent"]].concat())
         .ok();
     let began = std::time::Instant::now();
-    // Beyond the pause that follows any failure of a registry.
+    // Wait longer than the backoff that follows any registry failure.
     until("later tasks are rejected too", || {
         let newest = board.skep(&[
             "service",

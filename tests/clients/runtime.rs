@@ -57,7 +57,7 @@ fn a_resize_waits_for_its_exec_to_start() {
 }
 
 #[test]
-fn a_fixed_address_is_never_given_away() {
+fn fixed_address_is_not_allocated_to_another_container() {
     let board = node();
     sh(&board, "skep network create --subnet 172.30.0.0/24 home").ok();
     let create = "skep create --network home --ip 172.30.0.2";
@@ -75,7 +75,7 @@ fn a_fixed_address_is_never_given_away() {
 }
 
 #[test]
-fn a_borrowed_network_survives_its_owners_restart() {
+fn shared_network_namespace_survives_a_restart_of_its_owner() {
     let mut board = node();
     let run = "skep run -d --stop-signal KILL";
     sh(
@@ -166,7 +166,7 @@ fn a_listener_on_loopback_shares_its_port_with_a_service() {
 }
 
 #[test]
-fn a_service_is_warned_of_what_will_not_work() {
+fn service_create_warns_about_ineffective_options() {
     let board = node();
     sh(
         &board,
@@ -241,7 +241,7 @@ fn a_container_whose_restarts_fail_shows_as_restarting() {
 }
 
 #[test]
-fn the_api_shows_the_defaults_that_dockerd_shows_and_they_change_nothing() {
+fn api_shows_dockerd_defaults_and_writing_them_back_keeps_the_task() {
     let board = node();
     sh(&board, "skep swarm init").ok();
     let spec = json!({"Name": "web", "Labels": {"skep.publish.8080": "eth0"},
@@ -276,7 +276,7 @@ fn the_api_shows_the_defaults_that_dockerd_shows_and_they_change_nothing() {
         Some(spec),
     );
     assert_eq!(updated.status, 200, "{}", updated.text);
-    // The client waits for up-to-date tasks, and the task that stays is one.
+    // The client waits until all tasks are up to date. The unchanged task must count as up to date.
     let constrain = "skep service update -q --constraint-add node.role==manager web";
     sh(&board, constrain).ok();
     assert_eq!(sh(&board, "skep ps -q").out, id);

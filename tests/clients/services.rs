@@ -1,10 +1,9 @@
-//! What a service asks for, and what changes when it is updated.
+//! Tests service specs and the effects of updating them.
 
 use crate::told::Told;
 use skep_tests::{Board, Client, Cluster, Ran, until};
 
-/// Tells a story by both clients on one board that has busybox, and is a swarm
-/// of its own.
+/// Runs a scenario with both clients on a single-node swarm that has the busybox image.
 pub(super) fn by_both(story: impl Fn(&Told)) {
     let board = Board::start("one");
     board.load("busybox");
@@ -19,7 +18,7 @@ pub(super) fn by_both(story: impl Fn(&Told)) {
 }
 
 impl Told<'_> {
-    /// `service create` of `x`.
+    /// Creates the service `x`.
     #[track_caller]
     pub(super) fn creates(&self, flags: &[&str], command: &[&str]) {
         let head = ["service", "create", "-d", "-q", "--name", "x"];
@@ -27,7 +26,7 @@ impl Told<'_> {
         assert_eq!(id.ok().len(), 25, "{id}");
     }
 
-    /// `service update` of `x`, and the wait for its one new task.
+    /// Updates the service `x`, waits for its new task and returns the container ID.
     fn updates(&self, flags: &[&str]) -> String {
         let before = self.container();
         let words = [&["service", "update", "-d"], flags, &["x"]].concat();
@@ -39,7 +38,7 @@ impl Told<'_> {
         })
     }
 
-    /// The one container that runs.
+    /// Waits until exactly one container is running and returns its ID.
     pub(super) fn container(&self) -> String {
         until("one container runs", || {
             let ids = self.say(&["ps", "-q", "--no-trunc"]);
@@ -52,7 +51,7 @@ impl Told<'_> {
         self.say(&["exec", &self.container(), "sh", "-c", line])
     }
 
-    /// State and error of all its tasks, the newest first.
+    /// Returns the state and error of each task of `x`, newest first.
     fn tasks(&self) -> Vec<String> {
         let format = "{{.CurrentState}}|{{.Error}}";
         let words = ["service", "ps", "x", "--no-trunc", "--format", format];
@@ -70,7 +69,7 @@ impl Told<'_> {
 }
 
 #[test]
-fn what_a_task_runs_with_changes() {
+fn service_update_changes_the_task_configuration() {
     by_both(|told| {
         let flags = [
             "--env",
@@ -148,7 +147,7 @@ fn what_a_task_runs_with_changes() {
         assert_eq!(told.inside("id -u; pwd").lines(), ["1000", "/tmp"]);
         told.updates(&["--force"]);
 
-        // A label of the service is no task's business.
+        // Changing a service label does not replace tasks.
         let before = told.container();
         told.say(&["service", "update", "-d", "--label-add", "team=web", "x"])
             .ok();
@@ -174,7 +173,7 @@ fn what_a_task_runs_with_changes() {
 }
 
 #[test]
-fn a_task_may_be_on_its_nodes_own_network() {
+fn task_can_use_the_host_network_and_pid_namespaces() {
     by_both(|told| {
         let flags = ["--network", "host", "--stop-signal", "KILL"];
         let processes = ["--label", "skep.pid=host"];
@@ -191,7 +190,7 @@ fn a_task_may_be_on_its_nodes_own_network() {
 }
 
 #[test]
-fn a_task_is_told_which_one_it_is() {
+fn templates_expand_to_service_task_and_node_values() {
     by_both(|told| {
         let flags = [
             "--hostname",
@@ -225,7 +224,7 @@ fn a_task_is_told_which_one_it_is() {
 }
 
 #[test]
-fn an_update_that_goes_wrong_is_rolled_back() {
+fn failed_update_is_rolled_back() {
     by_both(|told| {
         let flags = [
             "--stop-signal",
@@ -275,7 +274,7 @@ fn an_update_that_goes_wrong_is_rolled_back() {
 }
 
 #[test]
-fn a_task_that_falls_ill_is_replaced() {
+fn unhealthy_task_is_replaced() {
     by_both(|told| {
         let check = [
             "--health-cmd",
@@ -315,7 +314,7 @@ fn a_task_that_falls_ill_is_replaced() {
 }
 
 #[test]
-fn a_client_waits_until_a_service_has_settled_or_ctrl_c() {
+fn client_waits_for_convergence_or_ctrl_c() {
     by_both(|told| {
         let settles = |words: &[&str]| {
             let ran = told.say(&[&["service"], words].concat());
@@ -330,14 +329,16 @@ fn a_client_waits_until_a_service_has_settled_or_ctrl_c() {
         let flags = "create --detach=false --name x --update-monitor 1s --stop-signal KILL \
                      busybox sleep 1d";
         settles(&flags.split_whitespace().collect::<Vec<_>>());
-        // Long enough to be looked at: once an update is over, clients say no more.
+        // Monitor long enough for the client to poll. Clients print no progress once an update has
+        // completed.
         let flags = "update --detach=false --update-monitor 3s --env-add A=1 x";
         settles(&flags.split_whitespace().collect::<Vec<_>>());
-        // Nobody waits for it: the client has.
+        // No polling is needed here, because the client has already waited.
         assert_eq!(told.say(&["ps", "-q"]).lines().len(), 1);
         assert_eq!(told.inside("echo $A").ok(), "1");
 
-        // This one settles when it is told to, long after its user has left.
+        // This update converges only when the test creates `/well`, after the client has been
+        // interrupted.
         let before = told.container();
         let flags = "service update --detach=false --update-monitor 1s \
                      --health-interval 100ms --health-start-period 1h \
@@ -351,7 +352,7 @@ fn a_client_waits_until_a_service_has_settled_or_ctrl_c() {
         });
         let said = client.interrupt();
         assert!(!said.contains("converged"), "{said}");
-        // Docker's own says so, too, unless its request was cut off first.
+        // The docker client prints this too, but not if its request is cancelled first.
         if told.client == Client::Skep {
             assert!(
                 said.contains("Operation continuing in background."),
@@ -370,9 +371,9 @@ fn a_client_waits_until_a_service_has_settled_or_ctrl_c() {
     });
 }
 
-/// It hears its signal and goes on, so it is killed when its time is over.
+/// The task handles its stop signal and keeps running.
 #[test]
-fn a_task_that_does_not_stop_has_its_time() {
+fn task_is_killed_after_the_stop_grace_period() {
     by_both(|told| {
         let flags = ["--stop-signal", "USR1", "--stop-grace-period", "1s"];
         let line = "trap 'echo told' USR1; echo up; while :; do sleep 0.1; done";
@@ -395,7 +396,7 @@ fn a_task_that_does_not_stop_has_its_time() {
 }
 
 #[test]
-fn so_many_old_tasks_are_kept() {
+fn task_history_limit_bounds_old_tasks() {
     by_both(|told| {
         told.say(&["swarm", "update", "--task-history-limit", "2"])
             .ok();
@@ -413,7 +414,7 @@ fn so_many_old_tasks_are_kept() {
 }
 
 #[test]
-fn tasks_are_restarted_as_asked() {
+fn tasks_follow_their_restart_policy() {
     by_both(|told| {
         let of = |flags: &[&str], line: &str, wanted: &str| {
             told.creates(
@@ -426,7 +427,7 @@ fn tasks_are_restarted_as_asked() {
         of(&["--restart-condition", "none"], "exit 1", "Failed");
         of(&["--restart-condition", "none"], "exit 0", "Complete");
         of(&["--restart-condition", "on-failure"], "exit 0", "Complete");
-        // Three tries besides the first.
+        // Three restarts in addition to the first attempt.
         let flags = [
             "--restart-condition",
             "on-failure",
@@ -437,7 +438,7 @@ fn tasks_are_restarted_as_asked() {
         let flags = ["--restart-condition", "any", "--restart-max-attempts", "1"];
         of(&flags, "exit 0", "Complete Complete");
 
-        // What failed outside the window counts no more, so it goes on for ever.
+        // Failures outside the window do not count, so restarts continue forever.
         let flags = ["--restart-max-attempts", "1", "--restart-window", "100ms"];
         let delay = ["--restart-delay", "300ms"];
         told.creates(&[&flags[..], &delay].concat(), &["sh", "-c", "exit 7"]);
@@ -451,14 +452,14 @@ fn tasks_are_restarted_as_asked() {
         );
         told.say(&["service", "rm", "x"]).ok();
 
-        // The delay is held: the next task waits, ready.
+        // During the restart delay, the next task waits in the Ready state.
         told.creates(&["--restart-delay", "1h"], &["sh", "-c", "exit 7"]);
         told.task_state("Ready Failed");
     });
 }
 
 #[test]
-fn a_port_of_the_node_answers_there_only() {
+fn host_mode_port_is_published_only_on_the_node_of_its_task() {
     let cluster = Cluster::of(1, 1);
     cluster.load("web1");
     for client in Client::BOTH {
@@ -492,7 +493,7 @@ fn a_port_of_the_node_answers_there_only() {
         let ps = ["service", "ps", "x", "--format", "{{.Node}} {{.Ports}}"];
         assert_eq!(say(&ps).ok(), "n1 *:8000->8000/tcp");
 
-        // A second one waits and says why, until there is a node for it.
+        // A second task stays pending and reports the reason until a node is available.
         say(&["service", "scale", "-d", "x=2"]).ok();
         pending(
             &say,
@@ -530,7 +531,7 @@ fn a_port_of_the_node_answers_there_only() {
     }
 }
 
-/// Waits for a task of `x` that has not found a node, for this reason.
+/// Waits until a task of `x` is pending with the error `why`.
 fn pending(say: &impl Fn(&[&str]) -> Ran, why: &str) {
     until(&format!("a task waits: {why}"), || {
         let format = "{{.CurrentState}}|{{.Error}}";
@@ -541,10 +542,10 @@ fn pending(say: &impl Fn(&[&str]) -> Ran, why: &str) {
 }
 
 #[test]
-fn a_network_that_swallows_packets_delays_nothing() {
+fn tasks_with_a_local_image_do_not_contact_a_registry() {
     let board = Board::start("one");
     board.load("web1");
-    // No answer to anything that goes out, not even a refusal.
+    // Drop all outgoing traffic silently.
     let street = board.lan();
     for words in [
         &["nft", "add", "table", "ip", "hole"][..],
@@ -561,7 +562,7 @@ fn a_network_that_swallows_packets_delays_nothing() {
         street.run(words).ok();
     }
     board.docker(&["swarm", "init"]).ok();
-    // Whoever looks for a registry asks for its name first, or connects.
+    // Count DNS, HTTP and HTTPS packets. Any attempt to contact a registry sends one.
     let count = "nft add table inet out && nft add counter inet out asked \
         && nft add chain inet out own '{ type filter hook output priority 0; }' \
         && nft add rule inet out own meta l4proto '{ tcp, udp }' th dport '{ 53, 80, 443 }' \

@@ -1,7 +1,7 @@
-//! Every member of dockerd's answers is a member of ours, and of its type.
+//! Checks that every field in dockerd's API responses exists in skep's, with the same type.
 //!
-//! dockerd 20.10 and skep are told the same story and asked the same
-//! questions, in the version that this dockerd speaks.
+//! dockerd 20.10 and skep get the same setup commands and the same requests, in that dockerd's API
+//! version.
 
 use serde_json::Value;
 use skep_tests::{Board, Peer, Ran, run, until};
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-/// What is asked, once the story is told.
+/// The paths requested after setup.
 const QUESTIONS: &[&str] = &[
     "/version",
     "/info",
@@ -33,7 +33,7 @@ const QUESTIONS: &[&str] = &[
     "/tasks",
 ];
 
-/// What dockerd 20.10 has and we do not, and why.
+/// Fields that dockerd 20.10 has and skep lacks, with the reason.
 const MISSING: &[(&str, &str)] = &[
     ("HostConfig.KernelMemory", "Docker has dropped it"),
     ("HostConfig.KernelMemoryTCP", "Docker has dropped it"),
@@ -70,7 +70,7 @@ const MISSING: &[(&str, &str)] = &[
     (".DNSConfig", "dockerd writes an empty one"),
 ];
 
-/// Members whose names are data.
+/// Fields that are maps with arbitrary keys.
 const MAPS: &[&str] = &[
     ".Labels",
     ".Networks",
@@ -82,7 +82,7 @@ const MAPS: &[&str] = &[
 ];
 
 #[test]
-fn answers_have_what_dockerd_s_have() {
+fn responses_have_all_fields_of_dockerd() {
     let (board, peer) = (Board::start("one"), Peer::start());
     board.load("busybox");
     peer.load("busybox");
@@ -101,7 +101,7 @@ fn answers_have_what_dockerd_s_have() {
             let is_excused = MISSING.iter().any(|(part, _)| name.contains(part));
             match ours.get(&name) {
                 None if !is_excused => wrong.push(format!("{question}: {name} is missing")),
-                // Docker itself writes empty lists in both ways.
+                // Docker itself writes an empty list as either `null` or `[]`.
                 Some(other) if *other != kind && *other != "null" && kind != "null" => {
                     wrong.push(format!("{question}: {name} is {other}, not {kind}"));
                 }
@@ -112,7 +112,7 @@ fn answers_have_what_dockerd_s_have() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// One story of all that is asked about; the id of an exec that has run.
+/// Creates all objects that the requests refer to. Returns the ID of an exec.
 fn told(docker: &dyn Fn(&[&str]) -> Ran) -> String {
     docker(&["network", "create", "--label", "a=b", "near"]).ok();
     docker(&["volume", "create", "--label", "a=b", "vol"]).ok();
@@ -142,10 +142,10 @@ fn told(docker: &dyn Fn(&[&str]) -> Ran) -> String {
         "-c",
         "echo > /file; dd if=/dev/zero of=/v/file bs=4k count=1 oflag=direct; exec sleep 1d",
     ];
-    // What goes past the page cache is there for its statistics to tell.
+    // The write bypasses the page cache so that it shows in the I/O statistics.
     docker(&words).ok();
     docker(&["exec", "cc", "true"]).ok();
-    // A health probe has its own; ours runs as long as it is asked about.
+    // Health probes have their own execs. This one keeps running while it is inspected.
     docker(&["exec", "-d", "cc", "sleep", "1d"]).ok();
     let ids = [
         "inspect",
@@ -199,7 +199,8 @@ fn asked(socket: &Path, question: &str) -> Value {
     serde_json::from_str(ran.ok()).unwrap_or_else(|error| panic!("{question}: {error}: {ran}"))
 }
 
-/// Path of each member → its type; of lists and maps the first stands for all.
+/// Maps the path of each field to its type. The first element of a list or map represents all of
+/// them.
 fn members(value: &Value) -> BTreeMap<String, &'static str> {
     let mut found = BTreeMap::new();
     collect(value, "", &mut found);

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 #[test]
-fn a_context_names_the_node_as_for_docker() {
+fn contexts_select_the_node_as_in_docker() {
     let lan = Arc::new(Lan::new());
     let (near, far) = (Board::start_in(&lan, "near"), Board::start_in(&lan, "far"));
     let endpoint = format!("host={}", far.host());
@@ -102,7 +102,7 @@ fn man_pages_render_without_warnings() {
 }
 
 #[test]
-fn messages_name_the_way_out() {
+fn error_messages_suggest_a_fix_or_show_the_cause() {
     let board = node();
     board
         .skep(&["servce", "ls"])
