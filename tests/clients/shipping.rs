@@ -1,4 +1,4 @@
-//! Logs reach other programs: by GELF, as JSON lines, and with one timestamp a line.
+//! Tests log shipping: GELF, JSON log files, and one timestamp per line.
 
 use crate::runtime::{node, sh};
 use serde_json::Value;
@@ -6,7 +6,8 @@ use skep_tests::{Board, Client, Lan, until};
 use std::fs;
 use std::sync::Arc;
 
-/// Prints the first GELF message that comes to port 12201 by the protocol named.
+/// Script that prints the first GELF message received on port 12201. Its argument is `udp` or
+/// `tcp`.
 const GELF_SERVER: &str = "
 import gzip, socket, sys
 udp = sys.argv[1] == 'udp'
@@ -80,7 +81,7 @@ fn log_path_is_empty_or_a_file_of_json_lines() {
 }
 
 #[test]
-fn a_follower_goes_on_after_the_log_is_truncated() {
+fn logs_follow_continues_after_the_log_is_truncated() {
     let board = node();
     let script = "seq 500; while sleep 0.2; do test -e /go && echo again; done";
     let id = sh(

@@ -1,9 +1,8 @@
-//! Stack files: what skep's client makes of them, beside what Docker's does.
+//! Compares how the skep and docker clients process stack files.
 //!
-//! The files under `stacks` are ours, each for one side of the format, with what
-//! is printed of them in `stacks/expected`, and beside it as JSON what Docker's
-//! client 28 asked an engine for when it deployed them as `shop`. Those of other
-//! projects are in `real`.
+//! Each file under `stacks` covers one aspect of the format. `stacks/expected` holds the printed
+//! output and, as JSON, the requests that docker client 28 sent when it deployed the file as
+//! `shop`. Files from other projects are tested in `real`.
 
 use serde_json::{Value, json};
 use skep_control::compose::{self, File, Surroundings};
@@ -13,7 +12,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// Files that are laid over each other, and whether Docker's client reads them.
+/// Each entry has a name, the files to merge, and whether the docker client accepts them.
 const OURS: &[(&str, &[&str], bool)] = &[
     ("plugins", &["plugins.yml"], true),
     ("accounts", &["accounts.yml"], true),
@@ -25,7 +24,7 @@ const OURS: &[(&str, &[&str], bool)] = &[
     ("compose", &["compose.yml"], false),
 ];
 
-/// What our files refer to.
+/// Environment variables that the stack files use.
 const VARIABLES: &[(&str, &str)] = &[
     ("NAME", "alice"),
     ("EMPTY", ""),
@@ -36,7 +35,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("COMPOSE_PROFILES", "all"),
 ];
 
-/// `stack config` of some files, by one of the clients.
+/// Runs `stack config` on `files` with the client `program`.
 pub(crate) fn config(
     program: &Path,
     folder: &Path,
@@ -53,14 +52,14 @@ pub(crate) fn config(
     run(&mut command)
 }
 
-/// What was printed, with `name` for the folder in which the files lie.
+/// Returns the output, with the directory path replaced by `name`.
 pub(crate) fn printed(ran: &Ran, folder: &Path, name: &str) -> String {
     ran.ok();
     let folder = folder.to_str().expect("the checkout's path is a text");
     ran.out.replace(folder, name)
 }
 
-/// Docker's client of 2021 has no `stack config` yet.
+/// Returns true if the docker client has `stack config`. Clients from 2021 do not.
 fn docker_can() -> bool {
     let help = run(Command::new(docker()).args(["stack", "config", "--help"]));
     let can = help.out.contains("docker stack config");
@@ -88,7 +87,7 @@ fn our_files_are_printed_as_dockers_client_prints_them() {
 }
 
 #[test]
-fn files_come_from_anywhere_and_refusals_say_where() {
+fn reads_stacks_from_stdin_or_files_and_errors_give_the_position() {
     let folder = root().join("tests/clients/stacks");
     let stack = |words: &[&str], input: &str| {
         let mut command = Command::new(skep());
@@ -112,7 +111,7 @@ fn files_come_from_anywhere_and_refusals_say_where() {
     stack(&["-c", "-"], missing).refuses("standard input:1:40: services.web.env_file open ");
 }
 
-/// A `.env` beside the stack file fills in what the environment leaves out.
+/// A `.env` file next to the stack file supplies variables that are not set in the environment.
 #[test]
 fn a_dot_env_is_read() {
     let folder = std::env::temp_dir().join(format!("skep-dot-env-{}", std::process::id()));
@@ -164,7 +163,7 @@ fn files_are_included_and_profiles_chosen() {
     assert!(some.err.contains(left_out), "{some}");
 }
 
-/// JSON without what is null, which Go writes where there is nothing.
+/// Removes null fields, which Go writes for absent values.
 fn without_nulls(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -237,8 +236,8 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
         let services: Vec<ServiceSpec> =
             serde_json::from_value(asked["services"].take()).expect("they are services");
         for (mut ours, mut theirs) in specs.services.into_iter().zip(services) {
-            // Ids are asked for at a deployment; one address and the short
-            // form of tmpfs are ours alone.
+            // IDs are only resolved during deployment. A port's host IP and the short tmpfs syntax
+            // are skep extensions.
             let mounts = &mut ours.task_template.container_spec.mounts;
             mounts.retain(|mount| mount.target != "/run");
             let container = &mut theirs.task_template.container_spec;
@@ -252,7 +251,7 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
                 .for_each(|config| config.config_id.clear());
             let privileges = container.privileges.as_mut();
             if let Some(account) = privileges.and_then(|of| of.credential_spec.as_mut()) {
-                // The engine that was asked made ids of names.
+                // The engine used for the recording derived IDs by prefixing names with `id-`.
                 account.config = account.config.replacen("id-", "", 1);
             }
             let endpoint = ours.endpoint_spec.as_mut().expect("there always is one");

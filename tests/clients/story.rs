@@ -1,4 +1,4 @@
-//! The first words any client says.
+//! Smoke test: both clients can query the API version.
 
 use skep_tests::{Board, Client};
 

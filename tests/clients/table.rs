@@ -1,12 +1,11 @@
-//! What of Docker's client and API there is not, and why: as docs/docker.md has it,
-//! every other command, flag and endpoint is there.
+//! Lists the Docker commands, flags and endpoints that skep lacks, with reasons. Checks that
+//! docs/docker.md matches the list and that everything else exists.
 
 use skep_tests::{Board, Client, root};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-/// All of Docker's API 1.51, by method, as its specification lists it; HEAD is
-/// like GET.
+/// All endpoints in the Docker API 1.51 specification, by method. HEAD is treated as GET.
 const ENDPOINTS: [(&str, &str); 4] = [
     (
         "GET",
@@ -55,9 +54,9 @@ const ENDPOINTS: [(&str, &str); 4] = [
 
 const CLUSTER: &str = "cluster volumes need plugins";
 
-/// Commands of docker 28's client that skep's has not, with commas between.
-/// Docker's own client has them with skep's nodes, too, and is told why not
-/// where a node is asked.
+/// Comma-separated commands of docker client 28 that skep's client lacks, with the reason. The
+/// docker client still offers them against a skep node, which responds with the reason if it gets a
+/// request.
 const COMMANDS: [(&str, &str); 7] = [
     (
         "build,builder,buildx",
@@ -77,7 +76,7 @@ const COMMANDS: [(&str, &str); 7] = [
     ("volume update", CLUSTER),
 ];
 
-/// Flags that skep's client has not, for commands that begin so.
+/// Flags that skep's client lacks: command prefix, flags and reason.
 const FLAGS: [(&str, &str, &str); 5] = [
     (
         "",
@@ -100,7 +99,7 @@ const FLAGS: [(&str, &str, &str); 5] = [
 ];
 
 #[test]
-fn the_readme_says_what_of_docker_there_is_not() {
+fn docs_list_the_unsupported_docker_features() {
     let board = Board::start("table");
     board.docker(&["swarm", "init"]).ok();
     everything_else_is_in_our_client(&board);
@@ -108,7 +107,7 @@ fn the_readme_says_what_of_docker_there_is_not() {
     for (method, path) in ENDPOINTS
         .iter()
         .flat_map(|(method, paths)| paths.split(' ').map(move |path| (*method, path)))
-        // It would end what the others are asked of.
+        // Leaving would destroy the swarm that the other requests need.
         .filter(|(_, path)| *path != "/swarm/leave")
     {
         let asked = path.replace("{id}", "none").replace("{name}", "none");
@@ -140,7 +139,8 @@ fn the_readme_says_what_of_docker_there_is_not() {
     assert!(page.contains(&table), "docs/docker.md should have\n{table}");
 }
 
-/// What the docker client at hand has, ours has but for the lists above.
+/// Checks that skep's client has every command and flag of the installed docker client, except
+/// those listed above.
 fn everything_else_is_in_our_client(board: &Board) {
     let mut commands = vec![Vec::new()];
     while let Some(command) = commands.pop() {
@@ -169,7 +169,7 @@ fn everything_else_is_in_our_client(board: &Board) {
     }
 }
 
-/// The words under `Commands:` and the like.
+/// Returns the names listed under `Commands:` and similar headings.
 fn subcommands(help: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut is_list = false;
@@ -178,7 +178,7 @@ fn subcommands(help: &str) -> Vec<&str> {
             _ if line.ends_with("Commands:") => is_list = true,
             Some(entry) if is_list => {
                 let word = entry.split(' ').next().unwrap_or_default();
-                // A star marks a plugin of the client's.
+                // A star marks a client plugin.
                 words.extend((!word.is_empty() && !word.ends_with('*')).then_some(word));
             }
             _ => is_list = false,

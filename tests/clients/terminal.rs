@@ -1,4 +1,4 @@
-//! Terminals, typed at: `script` gives each client one of its own.
+//! Tests interactive terminals. `script` gives each client its own PTY.
 
 use skep_tests::{Board, Client, sample, until};
 use std::fs::{self, File};
@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// Control-P, control-Q: away, and let it run.
+/// Ctrl-P Ctrl-Q, which detaches and leaves the container running.
 const DETACH: &[u8] = b"\x10\x11";
 const CONTROL_C: &[u8] = b"\x03";
 
@@ -62,7 +62,7 @@ impl Terminal {
         });
     }
 
-    /// The client's exit code.
+    /// Waits for the client to exit and returns its exit code.
     fn ends(mut self) -> i32 {
         let status = until("the client ends", || self.client.try_wait().ok().flatten());
         drop(self.keys);
@@ -71,7 +71,7 @@ impl Terminal {
 }
 
 #[test]
-fn a_terminal_reaches_in_and_lets_go() {
+fn terminal_forwards_size_and_keys_and_detaches() {
     let board = Board::start("one");
     board.load("busybox");
     for client in Client::BOTH {
@@ -111,7 +111,7 @@ fn a_terminal_reaches_in_and_lets_go() {
         assert_eq!(terminal.ends(), 7);
     }
 
-    // A bundle on its way shows a bar.
+    // Uploading a bundle shows a progress bar.
     board.docker(&["swarm", "init"]).ok();
     let path = |name: &str| board.folder().join(name).display().to_string();
     let (stack, bundle) = (path("shop.yml"), path("shop.skep"));

@@ -1,10 +1,10 @@
-//! The one-node story that Swarm's textbooks tell, told by both clients.
+//! Runs the standard single-node Swarm tutorial with both clients.
 
 use crate::told::Told;
 use skep_tests::{Board, Client, until};
 
 impl Told<'_> {
-    /// REPLICAS of `service ls`, `3/3`.
+    /// Waits until the REPLICAS column of `service ls` equals `wanted`, for example `3/3`.
     #[track_caller]
     fn replicas(&self, wanted: &str) {
         until(&format!("x has {wanted} replicas"), || {
@@ -13,7 +13,7 @@ impl Told<'_> {
         });
     }
 
-    /// The full ids of the containers that run.
+    /// Returns the full IDs of the running containers.
     #[track_caller]
     fn running(&self) -> Vec<String> {
         let list = self.say(&["ps", "-q", "--no-trunc"]);
@@ -29,12 +29,12 @@ impl Told<'_> {
 }
 
 #[test]
-fn told_by_docker() {
+fn swarm_tutorial_works_with_the_docker_client() {
     tell(Client::Docker);
 }
 
 #[test]
-fn told_by_skep() {
+fn swarm_tutorial_works_with_the_skep_client() {
     tell(Client::Skep);
 }
 

@@ -1,15 +1,15 @@
-//! One client's words to one board: each story is told by both clients.
+//! Helper for running the same scenario against one node with each client.
 
 use skep_tests::{Board, Client, Ran};
 
-/// Who tells a story, and to whom. What a suite says often it adds to this.
+/// A client and the node that it talks to. Test suites add their own helper methods.
 pub(crate) struct Told<'a> {
     pub(crate) board: &'a Board,
     pub(crate) client: Client,
 }
 
 impl Told<'_> {
-    /// Tells a story by one client after the other.
+    /// Runs a scenario with each client in turn.
     pub(crate) fn by_both(board: &Board, story: impl Fn(&Told)) {
         for client in Client::BOTH {
             story(&Told { board, client });
@@ -26,7 +26,7 @@ impl Told<'_> {
         self.board.client_with_input(self.client, words, input)
     }
 
-    /// A name of this client's own.
+    /// Returns `what` with the client's name appended.
     pub(crate) fn name(&self, what: &str) -> String {
         format!("{what}-{:?}", self.client).to_lowercase()
     }

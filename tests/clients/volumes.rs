@@ -1,11 +1,11 @@
-//! Volumes of the local driver that are a mount of something else.
+//! Tests volumes of the local driver, including those backed by another mount.
 
 use crate::containers::by_both;
 use skep_tests::until;
 use std::fs;
 
 #[test]
-fn a_volume_is_what_its_options_mount() {
+fn volume_options_select_a_bind_tmpfs_or_nfs_mount() {
     by_both(|told| {
         let folder = told.board.folder().join(told.name("own"));
         fs::create_dir_all(&folder).expect("a folder can be made");
@@ -44,7 +44,7 @@ fn a_volume_is_what_its_options_mount() {
             "it ends with who used it: {second}"
         );
 
-        // Without a server the kernel refuses, in one way or another.
+        // Without an NFS server the mount fails. The kernel's error varies.
         let nfs = volume(
             "nfs",
             &[
@@ -66,9 +66,9 @@ fn a_volume_is_what_its_options_mount() {
     });
 }
 
-/// As a database's next version does, whose image has a volume in the same place.
+/// This happens in a database upgrade, where the new image declares a volume at the same path.
 #[test]
-fn another_containers_volume_takes_the_place_of_the_images() {
+fn volumes_from_replaces_an_anonymous_volume_at_the_same_path() {
     by_both(|told| {
         let old = told.name("old");
         let write = ["-v", "/kept", "busybox", "sh", "-c", "echo x >/kept/a"];
@@ -81,9 +81,9 @@ fn another_containers_volume_takes_the_place_of_the_images() {
     });
 }
 
-/// A service brings the options along: its tasks find the volume on any node.
+/// The service spec contains the volume options, so a task can create the volume on any node.
 #[test]
-fn tasks_make_their_volumes() {
+fn tasks_create_their_volumes() {
     by_both(|told| {
         told.say(&["swarm", "init"]);
         let name = told.name("s");
@@ -113,7 +113,7 @@ fn tasks_make_their_volumes() {
     });
 }
 
-/// A volume that somebody named holds something, until they say otherwise.
+/// Named volumes are assumed to hold data worth keeping.
 #[test]
 fn named_volumes_are_pruned_only_with_all() {
     by_both(|told| {
@@ -135,7 +135,7 @@ fn named_volumes_are_pruned_only_with_all() {
         let (idle, used) = (told.name("idle"), told.name("used"));
         told.say(&["volume", "create", &idle]).ok();
         let user = creates(&format!("{used}:/v"));
-        // Left behind by a container that was removed without it.
+        // Leave an anonymous volume behind by removing its container without `-v`.
         told.say(&["rm", &creates("/v")]).ok();
         let all = volumes();
         let nameless = all.iter().find(|name| ![&idle, &used].contains(name));
@@ -151,12 +151,12 @@ fn named_volumes_are_pruned_only_with_all() {
 }
 
 #[test]
-fn a_volume_may_stay_empty_and_be_mounted_in_part() {
+fn volume_mounts_support_nocopy_and_subpath() {
     by_both(|told| {
         let volume = told.name("part");
         let run = |options: &str, line: &str| {
             let mount = format!("type=volume,source={volume},{options}");
-            // Debian's older client knows no parts of volumes.
+            // Debian's older docker client does not support `volume-subpath`.
             let words = [
                 "run", "--rm", "--mount", &mount, "busybox", "sh", "-c", line,
             ];

@@ -1,25 +1,25 @@
-//! What users read: the same command lines said to Docker's own engine and to
-//! skep's, and by docker's client and by skep's, give the same text.
+//! Checks that the same commands print the same text with dockerd and the skep engine, and with the
+//! docker and skep clients.
 //!
-//! Both engines are told the same story first; then a table of lines follows,
-//! each compared after masking what is chance (ids, times, addresses) and what
-//! differs on purpose, which [`Side::mask`] and the table name with its reason.
+//! Both engines get the same setup commands. Each command in a table is then compared after masking
+//! values that vary (IDs, times, addresses) and intentional differences. [`Side::mask`] and the
+//! tables give the reason for each difference.
 
 use super::mask;
 use skep_tests::{Board, Client, Peer, Ran, within};
 use std::time::Duration;
 
-/// Five services start on each of two engines.
+/// Timeout for starting five services on each of two engines.
 const SETTLING: Duration = Duration::from_secs(120);
 
-/// Who must agree on a line.
+/// Which outputs of a command must match.
 #[derive(Clone, Copy)]
 pub(super) enum Agree {
-    /// Both engines, and both clients of skep's.
+    /// Both engines match, and both clients match against the skep engine.
     All,
-    /// Both clients; the engines differ on purpose: the reason.
+    /// Both clients match. The engines differ intentionally, for the given reason.
     Clients(&'static str),
-    /// Both engines; the clients differ on purpose: the reason.
+    /// Both engines match. The clients differ intentionally, for the given reason.
     Engines(&'static str),
 }
 
@@ -28,7 +28,7 @@ use Agree::{All, Clients, Engines};
 pub(super) const OLDER: &str = "Docker 20.10 worded it otherwise than 28 does, which skep follows";
 const DRIVERS: &str = "skep has fewer plugins than dockerd";
 
-/// Said before there is a swarm.
+/// Commands compared before the swarm exists.
 const ALONE: &[(&str, Agree)] = &[
     ("node ls", All),
     ("service ls", All),
@@ -87,13 +87,13 @@ const ALONE: &[(&str, Agree)] = &[
     ),
 ];
 
-/// What containers there are, the same on both engines.
+/// Commands that create the same containers on both engines.
 const CONTAINERS: &[&str] = &[
     "run -d --name one -p 127.0.0.1:7000:80 -v data:/data -e A=1 -l k=v --restart on-failure:3 --memory 64m --cpus 0.5 --hostname hh --stop-signal KILL busybox sleep 1000",
     "run --name gone --init=false --stop-timeout 0 busybox sh -c 'echo out; exit 4'",
 ];
 
-/// Said of them.
+/// Commands compared once the containers exist.
 const OF_CONTAINERS: &[(&str, Agree)] = &[
     ("ps --filter name=one", All),
     ("ps --filter name=one --format json", All),
@@ -176,7 +176,7 @@ const OF_CONTAINERS: &[(&str, Agree)] = &[
     ),
 ];
 
-/// What the swarms are told.
+/// Commands that set up the same services in both swarms.
 const SERVICES: &[&str] = &[
     "service create -d --name web --replicas 2 -p 8000:8000 -p 8001:8001/udp --label tier=front --stop-signal KILL web:1",
     "service create -d --name full --mode global -e A=1 --label x=y --container-label c=d --constraint node.role==manager --publish published=9090,target=90,mode=host --mount type=volume,source=kept,target=/v --mount type=bind,source=/tmp,target=/t,readonly --mount type=tmpfs,target=/z,tmpfs-size=1m --limit-memory 64m --limit-cpu 0.5 --reserve-memory 32m --hostname h --user 0:0 --workdir /tmp --group 1 --host a:1.2.3.4 --dns 1.1.1.1 --dns-search x.y --dns-option ndots:1 --log-driver json-file --log-opt max-size=1m --restart-condition on-failure --restart-delay 3s --restart-max-attempts 4 --restart-window 1m --update-parallelism 2 --update-delay 1s --update-monitor 2s --update-failure-action rollback --update-max-failure-ratio 0.1 --update-order start-first --rollback-parallelism 2 --stop-grace-period 1s --health-cmd true --health-interval 1s --health-retries 2 --health-timeout 1s --health-start-period 1s --cap-add NET_ADMIN --cap-drop MKNOD --ulimit nofile=100:200 --limit-pids 50 --endpoint-mode dnsrr busybox:latest sleep 1000",
@@ -187,7 +187,7 @@ const SERVICES: &[&str] = &[
     "node update --label-add disk=ssd HOST",
 ];
 
-/// Said of them.
+/// Commands compared once the services exist.
 const OF_SERVICES: &[(&str, Agree)] = &[
     ("node ls", All),
     ("node ls -q", All),
@@ -331,10 +331,10 @@ const OF_SERVICES: &[(&str, Agree)] = &[
     ),
 ];
 
-/// Runs a client's words.
+/// Runs a client with the given arguments.
 type Say<'a> = Box<dyn Fn(&[&str]) -> Ran + 'a>;
 
-/// An engine, and how its words are masked.
+/// A client and engine pair, with the values to mask in its output.
 pub(super) struct Side<'a> {
     say: Say<'a>,
     version: String,
@@ -370,15 +370,15 @@ impl<'a> Side<'a> {
         (ran.code, self.mask(&ran.out), self.mask(&ran.err))
     }
 
-    /// A text without what is chance and what differs by intention.
+    /// Masks varying values and intentional differences in `text`.
     fn mask(&self, text: &str) -> String {
         let text = text
             .replace(&self.version, "VERSION")
             .replace(&self.address, "ADDRESS")
-            // skep's client names itself.
+            // skep's client prints its own program name.
             .replace("skep: ", "docker: ")
             .replace("skep ", "docker ")
-            // Docker 28 begins its errors with small letters, 20.10 did not.
+            // Docker 28 starts these errors in lower case, unlike 20.10.
             .replace("daemon: Invalid filter", "daemon: invalid filter")
             .replace("daemon: Container ", "daemon: container ")
             .replace("daemon: Cannot kill", "daemon: cannot kill")
@@ -387,7 +387,7 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Words of a line; quotes hold them together.
+/// Splits a command line at spaces, except inside single quotes.
 fn split(line: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut quoted = false;
@@ -405,7 +405,7 @@ fn split(line: &str) -> Vec<String> {
     words
 }
 
-/// Says every line of a table; what differs against the table's word.
+/// Runs every command in `table` and describes each result that violates its `Agree` value.
 pub(super) fn compare(
     table: &[(&str, Agree)],
     peer: &Side<'_>,
@@ -441,14 +441,14 @@ pub(super) fn compare(
     wrong
 }
 
-/// skep's client has the words of docker's 28: an older one, as Debian has it,
-/// can only show that the engines agree.
+/// Returns true if the docker client is version 28 or later, whose output skep's client follows.
+/// With an older client, such as Debian's, only the engines can be compared.
 fn has_modern_client(side: &Side<'_>) -> bool {
     let version = side.ran("version --format '{{.Client.Version}}'");
     let major = version.ok().split('.').next();
     let is_modern = major.and_then(|major| major.parse().ok()).unwrap_or(0) >= 28;
     if !is_modern {
-        // Past the test runner, which keeps to itself what a test that passes prints.
+        // Write to stderr directly, because the test runner captures the output of passing tests.
         let said = "NOT COMPARED: skep's client with docker's, which is older than 28 here\n";
         std::io::Write::write_all(&mut std::io::stderr(), said.as_bytes()).expect("it is said");
     }
@@ -456,7 +456,7 @@ fn has_modern_client(side: &Side<'_>) -> bool {
 }
 
 #[test]
-fn both_engines_and_both_clients_say_the_same() {
+fn both_engines_and_both_clients_print_the_same_output() {
     let (peer, board) = (Peer::start(), Board::start("hive"));
     for sample in ["busybox", "web1"] {
         peer.load(sample);

@@ -1,5 +1,5 @@
-//! Who gets in: workers by `--worker-access`, neighbours by forwarding, and
-//! whoever has a manager's card.
+//! Tests access control: `--worker-access` for workers, IP forwarding for LAN neighbors, and
+//! autolock for a manager's disk.
 
 use skep_tests::{Board, Cluster, Lan, until};
 use std::sync::Arc;
@@ -90,7 +90,7 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
 }
 
 #[test]
-fn a_node_routes_between_its_links_only_if_told_to() {
+fn node_routes_between_its_links_only_with_ip_forward_no_drop() {
     for (flags, routes) in [(&[][..], false), (&["--ip-forward-no-drop"], true)] {
         let lan = Arc::new(Lan::new());
         let (mut board, closed) = (Board::prepare(&lan, "pi"), Lan::new());
@@ -118,7 +118,7 @@ fn a_node_routes_between_its_links_only_if_told_to() {
         let ping = ["busybox", "ping", "-c", "1", "-W", "2", "10.99.0.2"];
         board.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
         assert_eq!(lan.run(&ping).code == 0, routes);
-        // The next agent finds forwarding on, and still knows who turned it on.
+        // The restarted agent finds forwarding enabled and must remember that skep enabled it.
         board.kill_agent();
         board.start_agent();
         board.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
@@ -127,7 +127,7 @@ fn a_node_routes_between_its_links_only_if_told_to() {
 }
 
 #[test]
-fn a_forced_new_cluster_locks_when_asked_to() {
+fn force_new_cluster_honors_autolock() {
     let mut board = Board::start("one");
     board.skep(&["swarm", "init"]).ok();
     board

@@ -1,8 +1,8 @@
-//! Kernels that cannot limit memory or processes: warnings, never failures.
+//! Checks that a kernel without the memory and pids controllers causes warnings, never failures.
 //!
-//! The agent of these boards stands in a mount namespace of its own, where the
-//! hierarchies of version 1 are not mounted, or where version 2 is seen alone:
-//! on a machine whose controllers are version 1's it then has none.
+//! The agent runs in its own mount namespace, where either those cgroup v1 hierarchies are
+//! unmounted or only cgroup v2 is visible. On a host whose controllers are bound to v1, the v2
+//! hierarchy has none.
 
 use serde_json::json;
 use skep_tests::{Board, Lan, skep, until};
@@ -11,10 +11,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What hides the controllers, in a shell.
+/// Shell commands that hide the controllers.
 const UNMOUNTED: &str = "umount /sys/fs/cgroup/memory /sys/fs/cgroup/pids";
 const UNIFIED: &str = "mount -t cgroup2 none /sys/fs/cgroup";
-/// Where the machine itself has version 2: a list without the two.
+/// For cgroup v2 hosts: mounts a `cgroup.controllers` file that omits the two controllers.
 const UNLISTED: &str = "sed 's/memory//; s/pids//' /sys/fs/cgroup/cgroup.controllers >\"$0.list\" && \
      mount --bind \"$0.list\" /sys/fs/cgroup/cgroup.controllers";
 
@@ -36,7 +36,7 @@ fn board(hiding: &str) -> Board {
 }
 
 #[test]
-fn without_memory_and_pids_it_warns_and_goes_on() {
+fn missing_memory_and_pids_controllers_only_cause_warnings() {
     match Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
         true => goes_on(&board(UNLISTED)),
         false => [UNMOUNTED, UNIFIED]

@@ -1,6 +1,5 @@
-//! What services may ask for beyond Swarm, by labels that every client can set:
-//! devices, privileges, a home for their volumes, a time limit on a start, others
-//! that are to be there first.
+//! Tests skep's extensions to Swarm services: devices, privileged mode, sticky placement for
+//! volumes, start timeouts and dependencies. They use labels, so any client can set them.
 
 use crate::placing::create;
 use skep_tests::{Board, Client, Cluster, until, within};
@@ -8,16 +7,16 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A node looks at its devices every ten seconds.
+/// Timeout for detecting a device change. A node scans its devices every 10 seconds.
 const PLUGGING: Duration = Duration::from_secs(60);
-/// An update that hangs is given up after ten, and rolled back.
+/// Timeout for a rollback. The stuck update fails after 10 seconds.
 const ROLLING: Duration = Duration::from_secs(120);
 
-/// A folder below `/dev` in which one board alone has a device.
+/// A directory under `/dev` that contains a device on one node only.
 pub(crate) struct Radio(PathBuf);
 
 impl Radio {
-    /// Plugged into a board that is about to start.
+    /// Adds the device to a node that has not started yet.
     pub(crate) fn plug_into(board: &mut Board) -> Self {
         let folder = PathBuf::from(format!("/dev/skep-test-{}", std::process::id()));
         fs::create_dir_all(&folder).expect("a folder for devices can be made");
@@ -32,7 +31,8 @@ impl Radio {
         self.0.join("radio").display().to_string()
     }
 
-    /// A command about the folder, which only that board's containers see.
+    /// Runs a command in a container that mounts the directory at `/plugs`. The directory's
+    /// contents are visible only on that node.
     fn run(&self, board: &Board, words: &[&str]) {
         let folder = format!("{}:/plugs", self.0.display());
         let run = ["run", "--rm", "-v", &folder, "busybox"];
@@ -46,7 +46,7 @@ impl Drop for Radio {
     }
 }
 
-/// Board 2 has the radio.
+/// Runs the scenarios of this module. Node 2 must have the device.
 pub(crate) fn story(cluster: &Cluster, radio: &Radio) {
     tasks_follow_their_device(cluster, radio);
     tasks_stay_with_their_volumes(cluster);
@@ -120,7 +120,7 @@ fn tasks_stay_with_their_volumes(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "x"]).ok();
 }
 
-/// Its new task never gets healthy, and Docker would wait for it for ever.
+/// The new task never becomes healthy. Docker would wait for it forever.
 fn an_update_that_hangs_ends(cluster: &Cluster) {
     let pace = ["--update-monitor", "1s", "--rollback-monitor", "1s"];
     let flags = ["--label", "skep.start-timeout=10s"];
@@ -141,7 +141,7 @@ fn an_update_that_hangs_ends(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "x"]).ok();
 }
 
-/// The leader is on neither of their boards.
+/// Neither service runs on the leader.
 fn a_service_waits_for_one_on_another_board(cluster: &Cluster) {
     let on = |board: usize| format!("node.hostname==n{board}");
     let waits = ["--label", "skep.depends-on=y:healthy", "--constraint"];
@@ -164,7 +164,7 @@ fn a_service_waits_for_one_on_another_board(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "x", "y"]).ok();
 }
 
-/// Whether a task of the service has those words as its error.
+/// Returns `Some` if the error of one of the service's tasks contains `words`.
 fn says(cluster: &Cluster, service: &str, words: &str) -> Option<()> {
     let ps = ["service", "ps", "--no-trunc", "--format", "{{.Error}}"];
     let told = cluster[0].docker(&[&ps[..], &[service]].concat());

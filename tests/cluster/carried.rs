@@ -1,5 +1,5 @@
-//! Overlays whose frames go in QUIC datagrams between boards: encrypted ones,
-//! and all on a board without VXLAN.
+//! Tests overlay networks that are tunneled in QUIC datagrams: encrypted networks, and all networks
+//! of a node without VXLAN.
 
 use crate::ingress::is_seen_through;
 use crate::networks::{Task, asks, tasks};
@@ -10,7 +10,7 @@ use std::fs::File;
 use std::num::NonZero;
 use std::os::fd::{AsFd, OwnedFd};
 
-/// Hears everything that boards say to each other in the street.
+/// A packet socket that captures all traffic between nodes on the test LAN.
 struct Ear(OwnedFd);
 
 impl Ear {
@@ -20,7 +20,7 @@ impl Ear {
             let street = File::open(street).expect("the street is there");
             let network = Some(LinkNameSpaceType::Network);
             move_into_link_name_space(street.as_fd(), network).expect("one may enter it");
-            /// Linux's `ETH_P_ALL`, in the network's order.
+            /// Linux's `ETH_P_ALL`, in network byte order.
             const EVERYTHING: u32 = 0x0003_u16.to_be() as u32;
             let everything = NonZero::new(EVERYTHING).map(Protocol::from_raw);
             socket(AddressFamily::PACKET, SocketType::RAW, everything).expect("root hears all")
@@ -28,7 +28,7 @@ impl Ear {
         Self(opened.join().expect("one hears"))
     }
 
-    /// How often these bytes were said since the last look.
+    /// Returns the number of frames captured since the last call that contain `text`.
     fn heard(&self, text: &str) -> usize {
         let mut frame = vec![0; 1 << 16];
         let mut count = 0;
@@ -45,7 +45,7 @@ pub(crate) fn create_network(cluster: &Cluster, words: &[&str]) {
     cluster[0].docker(&[&create[..], words].concat()).ok();
 }
 
-/// One task on each board, called `web-NETWORK`.
+/// Creates the global service `web-NETWORK` and returns its tasks.
 pub(crate) fn serve(cluster: &Cluster, network: &str) -> Vec<Task> {
     let name = format!("web-{network}");
     let words = ["service", "create", "-d", "--mode", "global", "--name"];
@@ -64,8 +64,8 @@ pub(crate) fn all_reach_each_other(cluster: &Cluster, tasks: &[Task]) {
     }
 }
 
-/// Has the network's task on a board ask for a word by the service's name, until
-/// each of its tasks was asked.
+/// Sends HTTP requests containing `word` from the task on node `from` to the service's name. It
+/// sends enough requests to reach every task.
 fn asked_by_name(cluster: &Cluster, from: usize, network: &str, word: &str) {
     let label = format!("label=com.docker.swarm.service.name=web-{network}");
     let container = cluster[from].docker(&["ps", "-q", "--filter", &label]);
@@ -80,7 +80,7 @@ fn asked_by_name(cluster: &Cluster, from: usize, network: &str, word: &str) {
 }
 
 #[test]
-fn nobody_between_boards_reads_an_encrypted_overlay() {
+fn encrypted_overlay_traffic_is_unreadable_on_the_lan() {
     let mut cluster = Cluster::of(1, 2);
     cluster.load("web1");
     create_network(&cluster, &["open"]);
@@ -96,17 +96,17 @@ fn nobody_between_boards_reads_an_encrypted_overlay() {
     for from in &secret {
         assert!(!asks(&cluster, from, &open[0]), "another network");
     }
-    // Containers run on without their agent, and talk when it is back.
+    // Containers keep running without the agent, and their traffic resumes when it restarts.
     cluster[2].kill_agent();
     cluster[2].start_agent();
     all_reach_each_other(&cluster, &secret);
 }
 
 #[test]
-fn boards_that_only_dial_out_are_on_an_encrypted_overlay() {
+fn encrypted_overlay_connects_nodes_that_block_inbound_udp() {
     let cluster = Cluster::apart(3);
-    // As behind a router each, that lets in who was spoken to, and nobody else:
-    // the two reach each other because both try.
+    // Each worker accepts only replies to its own packets, as behind a stateful firewall. They can
+    // connect because both sides dial.
     let table = "add table inet router; \
                  add chain inet router in { type filter hook input priority 0; }; \
                  add rule inet router in iifname eth0 meta l4proto udp ct state new drop";
@@ -125,7 +125,7 @@ fn boards_that_only_dial_out_are_on_an_encrypted_overlay() {
 }
 
 #[test]
-fn a_board_behind_a_router_shares_networks_and_ports() {
+fn node_behind_nat_serves_overlays_and_published_ports() {
     let mut cluster = Cluster::of(1, 1);
     let behind = cluster[0].lan().behind();
     cluster.add_in(behind);
@@ -155,7 +155,7 @@ fn a_board_behind_a_router_shares_networks_and_ports() {
 }
 
 #[test]
-fn a_board_without_vxlan_shares_networks_and_ports() {
+fn node_without_vxlan_serves_overlays_and_published_ports() {
     let mut cluster = Cluster::apart(3);
     cluster[2].stop_agent();
     cluster[2].flags(&["--no-vxlan"]);
@@ -175,7 +175,7 @@ fn a_board_without_vxlan_shares_networks_and_ports() {
     let told = cluster[2].info("{{.Warnings}}");
     assert!(told.contains("overlay networks go over QUIC"), "{told}");
     assert!(!cluster[1].info("{{.Warnings}}").contains("over QUIC"));
-    // The client is seen as who it is, in both directions.
+    // The client's address is preserved in both directions, to and from the node without VXLAN.
     publish_on(&cluster, 2);
     is_seen_through(&cluster, &[0, 1, 2], 8000);
     cluster[0].docker(&["service", "rm", "peer"]).ok();
@@ -184,7 +184,7 @@ fn a_board_without_vxlan_shares_networks_and_ports() {
 }
 
 #[test]
-fn clients_are_seen_through_an_encrypted_ingress_network() {
+fn encrypted_ingress_network_preserves_the_client_address() {
     let cluster = Cluster::of(1, 2);
     cluster.load("peer");
     let words = ["network", "rm", "ingress"];
@@ -196,7 +196,7 @@ fn clients_are_seen_through_an_encrypted_ingress_network() {
     is_seen_through(&cluster, &[0, 1, 2], 8000);
 }
 
-/// A service that tells who asks, on one board.
+/// Publishes a service on node `number` that replies with the client's address.
 fn publish_on(cluster: &Cluster, number: usize) {
     let place = format!("node.hostname=={}", cluster[number].hostname());
     let words = ["service", "create", "-d", "--name", "peer", "--constraint"];
