@@ -1,7 +1,7 @@
-//! Tells whether the wall clock can be trusted.
+//! Detects whether the wall clock can be trusted.
 //!
-//! A Raspberry Pi without an RTC boots with the time of its last shutdown, which
-//! looks plausible and may be weeks behind.
+//! A Raspberry Pi without an RTC boots with the time of its last shutdown, which looks plausible
+//! and may be weeks behind.
 
 use crate::disk::{self, Durability};
 use rustix::time::{ClockId, clock_gettime};
@@ -11,10 +11,11 @@ use std::path::Path;
 const SAVED_TIMES: [&str; 2] = ["/etc/fake-hwclock.data", "/var/lib/systemd/timesync/clock"];
 /// Holds 1 if the kernel took the time from a real-time clock at boot.
 const FROM_RTC: &str = "/sys/class/rtc/rtc0/hctosys";
-/// A larger jump against the monotonic clock means that the time was set, in seconds.
+/// A jump of more than this many seconds relative to the boot-time clock means that the time was
+/// set.
 const STEP_SECONDS: i64 = 2;
 
-/// Returns whether NTP keeps the kernel's clock in step.
+/// Returns whether the kernel's clock is synchronized by NTP.
 pub(crate) fn is_synchronized() -> bool {
     // SAFETY: all zeros is a valid `timex`, and with `modes` 0 the call only reads.
     let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
@@ -32,7 +33,8 @@ pub(crate) fn is_restored(run_dir: &Path) -> bool {
     !was_set(&run_dir.join("clock"), booted, is_synchronized())
 }
 
-/// The record holds the wall time of the boot, or null once the clock was set.
+/// Returns whether the clock has been set since boot, and updates `record`. The record holds the
+/// wall time of the boot, or null once the clock was set.
 fn was_set(record: &Path, booted: i64, is_synchronized: bool) -> bool {
     let known: Option<Option<i64>> = disk::read_record(record).unwrap_or_default();
     let unset = known.unwrap_or(Some(booted));
@@ -50,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_or_ntp_sets_the_clock_until_the_next_boot() {
+    fn clock_counts_as_set_after_a_step_or_ntp_sync() {
         let record = std::env::temp_dir().join(format!("skep-clock-{}", std::process::id()));
         for (booted, is_synchronized) in [(5_000, false), (1_000, true)] {
             assert!(!was_set(&record, 1_000, false) && !was_set(&record, 1_001, false));

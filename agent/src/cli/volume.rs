@@ -1,4 +1,4 @@
-//! `volume …`: named volumes of the node that is asked.
+//! The `volume` commands, which manage the volumes of the node that the client is connected to.
 
 use serde_json::json;
 
@@ -113,7 +113,7 @@ fn list(inv: &Invocation) -> Outcome {
     )
 }
 
-/// A volume as the listing shows it.
+/// Builds the listing row for a volume.
 pub(super) fn row(volume: &Value) -> Value {
     let used = |text: String| {
         if volume.at("UsageData").is_null() {
@@ -179,7 +179,7 @@ fn prune(inv: &Invocation) -> Outcome {
     ))
 }
 
-/// Removes unused volumes; what went, and how many bytes it had.
+/// Removes unused volumes. Returns the text that lists them and the bytes reclaimed.
 pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> Outcome<(String, f64)> {
     let answer = inv
         .client

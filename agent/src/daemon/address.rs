@@ -1,31 +1,30 @@
-//! Which addresses this machine has, and which one leads where.
+//! Lists this host's IP addresses and selects source addresses.
 
 use crate::error::{Error, Result};
 use std::ffi::CStr;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
-/// Interfaces and their addresses looked at: a node with more has bridges for
-/// every container.
+/// Maximum number of interface addresses to list. A node with more has a bridge per container.
 const ADDRESSES_MAX: usize = 4096;
-/// Addresses in ranges for documentation: the way there is the default route's,
-/// and no packet is ever sent.
+/// Addresses in the documentation ranges, used to look up the default route. No packet is sent to
+/// them.
 const FAR_AWAY: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// An address that somebody named.
+/// An address specified by the user.
 pub(super) struct Wished {
     pub(super) addr: SocketAddr,
-    /// The interface that it was named by.
+    /// The interface, if the user specified one instead of an IP address.
     pub(super) interface: Option<String>,
 }
 
-/// Reads an address or an interface, either with a port or without.
+/// Parses an IP address or interface name with an optional port. `port` is the default.
 ///
 /// # Errors
-/// When it is neither.
+/// Fails if the host part is neither an IP address nor an interface that has one.
 pub(super) fn wished(wish: &str, port: u16) -> Result<Wished> {
     let (host, port) = split(wish, port);
     let (ip, interface) = match host.parse() {
@@ -54,7 +53,7 @@ fn split(wish: &str, default: u16) -> (&str, u16) {
     (host.trim_matches(['[', ']']), port)
 }
 
-/// This machine's address as seen by `far`. No packet is sent.
+/// Returns the source address that the kernel would use to reach `far`. No packet is sent.
 pub(super) fn towards(far: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = match far {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -69,11 +68,12 @@ pub(super) fn towards(far: SocketAddr) -> Option<IpAddr> {
     (!ip.is_unspecified() && !is_of_link(ip)).then_some(ip)
 }
 
-/// Privacy has some systems speak from another IPv6 address every day.
+/// Prefers a stable IPv6 source address. With privacy extensions, the temporary address changes
+/// daily.
 fn prefer_lasting(socket: &UdpSocket) {
     let lasting: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
-    // SAFETY: the descriptor is open, and the value is an int of the size that
-    // is said. A kernel that refuses chooses by itself.
+    // SAFETY: the descriptor is open, and the value is an int of the stated size. If the call
+    // fails, the kernel uses its default preference.
     unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -85,14 +85,14 @@ fn prefer_lasting(socket: &UdpSocket) {
     }
 }
 
-/// An IPv6 address that means nothing without an interface.
+/// Returns whether `ip` is an IPv6 link-local address, which is unusable without an interface.
 fn is_of_link(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// The address that leads out, else one on a net without a way out, where
-/// others may be. Not on the nets of this node's own containers: a board whose
-/// cable is out has nothing else. IPv4 before IPv6, or the other way round.
+/// Returns the source address of the default route, or else an address on a network without a
+/// gateway, where other nodes may still be. That fallback skips container networks, which are all
+/// that an unplugged node has. Prefers IPv6 if `is_v6` is set, and IPv4 otherwise.
 pub(super) fn outward(is_v6: bool) -> Option<IpAddr> {
     let is_second = |ip: &IpAddr| ip.is_ipv6() != is_v6;
     let mut far = FAR_AWAY;
@@ -105,35 +105,35 @@ pub(super) fn outward(is_v6: bool) -> Option<IpAddr> {
     })
 }
 
-/// Names of bridges and cables to containers, Docker's and this program's.
+/// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
 fn is_inside(interface: &str) -> bool {
     ["skep", "docker", "br-", "veth"]
         .iter()
         .any(|own| interface.starts_with(own))
 }
 
-/// The same, or at least itself.
+/// Returns the result of `outward`, preferring IPv4, or else the loopback address.
 pub(super) fn best() -> IpAddr {
     outward(false).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
-/// The address of an interface, of that family if it has one.
+/// Returns an address of the interface, preferring the family that `is_v6` selects.
 pub(super) fn of_interface(name: &str, is_v6: bool) -> Option<IpAddr> {
     let all = addresses().into_iter();
     let own = all.filter_map(|(interface, ip)| (interface == name).then_some(ip));
     own.min_by_key(|ip| ip.is_ipv6() != is_v6)
 }
 
-/// Whether an interface of this machine has it.
+/// Returns whether `ip` is assigned to a local interface.
 pub(super) fn is_own(ip: IpAddr) -> bool {
     addresses().iter().any(|(_, own)| *own == ip)
 }
 
-/// Interfaces with their addresses, but those of the link alone.
+/// Lists interface names and addresses, except IPv6 link-local addresses.
 fn addresses() -> Vec<(String, IpAddr)> {
     let mut found = Vec::new();
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
-    // SAFETY: `list` is a valid place for the pointer that the call stores.
+    // SAFETY: `list` is valid for the call to write a pointer to.
     if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
         return found;
     }
@@ -146,8 +146,8 @@ fn addresses() -> Vec<(String, IpAddr)> {
         if entry.ifa_addr.is_null() || entry.ifa_name.is_null() {
             continue;
         }
-        // SAFETY: not null, and of the family that its first field names, for
-        // which the kernel stores the whole structure.
+        // SAFETY: `ifa_addr` is not null and points to a complete socket address of the family in
+        // its first field.
         let ip = unsafe {
             match i32::from((*entry.ifa_addr).sa_family) {
                 libc::AF_INET => {
@@ -163,13 +163,13 @@ fn addresses() -> Vec<(String, IpAddr)> {
                 _ => None,
             }
         };
-        // SAFETY: not null, and a string that ends, valid until the list is freed.
+        // SAFETY: the name is not null, is NUL-terminated, and is valid until the list is freed.
         let name = unsafe { CStr::from_ptr(entry.ifa_name) };
         if let Some(ip) = ip.filter(|ip| !is_of_link(*ip)) {
             found.push((name.to_string_lossy().into_owned(), ip));
         }
     }
-    // SAFETY: `list` came from `getifaddrs` and nothing of it is used any more.
+    // SAFETY: `list` came from `getifaddrs`, and no reference into it remains.
     unsafe { libc::freeifaddrs(list) };
     found
 }
@@ -179,13 +179,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_nets_lead_to_no_other_machine() {
+    fn recognizes_container_interfaces_by_name() {
         assert!(["skep0", "docker0", "br-3f2a", "veth12"].map(is_inside) == [true; 4]);
         assert!(["eth0", "wlan0", "end0", "br0"].map(is_inside) == [false; 4]);
     }
 
     #[test]
-    fn a_wish_may_have_a_port_or_be_an_interface() {
+    fn parses_an_address_or_interface_with_an_optional_port() {
         let of = |wish: &str| wished(wish, 2377).expect(wish).addr.to_string();
         assert_eq!(of("10.1.2.3"), "10.1.2.3:2377");
         assert_eq!(of("10.1.2.3:99"), "10.1.2.3:99");

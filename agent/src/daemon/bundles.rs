@@ -1,13 +1,14 @@
-//! A folder where bundles appear, on a stick that somebody plugs in, say: each
-//! is deployed once, by this program's own client.
+//! Watches the bundle directory, for example on a USB stick, and deploys each bundle once by
+//! running skep's own client.
 //!
-//! Invariant: a file is left alone until it has stopped growing; what became of
-//! it lies beside it (`app.skep.done`, `app.skep.failed`), and as long as that
-//! does, nothing happens again, unless the file is another one or the swarm is:
-//! a stick goes round, and comes back with something new under an old name, or
-//! with what has long been replaced by something newer. Where nothing can be
-//! written beside it, the swarm remembers it, in a config: the stick may come to
-//! another node.
+//! Invariants:
+//! - A file is not deployed until it has stopped changing.
+//! - The outcome is written to a result file beside the bundle (`app.skep.done` or
+//!   `app.skep.failed`). While that file exists, the bundle is deployed again only if its content
+//!   or the swarm differs. A stick can come back with a new bundle under an old name, or with a
+//!   bundle that was superseded long ago.
+//! - If the directory is read-only, the deployment is recorded in a swarm config, because the stick
+//!   may next be plugged into another node.
 
 use super::flags::Flags;
 use super::node::Node;
@@ -25,48 +26,48 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-/// Between two looks. A mount comes without any notice.
+/// Poll interval. Polling is needed because a mount causes no file notification.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Files looked at: a folder with more is no folder of bundles.
+/// Maximum number of directory entries to scan. A larger directory is not a bundle directory.
 const FILES_MAX: usize = 1000;
 const ENDING: &str = "skep";
 const DONE: &str = "done";
 const FAILED: &str = "failed";
-/// In the node's data, for word of bundles on read-only sticks.
+/// Subdirectory of the data directory that holds the result files of bundles on read-only media.
 const OWN_FOLDER: &str = "bundles";
-/// Of the configs by which the swarm remembers bundles: what follows is of a digest.
+/// Name prefix of the configs that record deployed bundles. Part of a digest follows it.
 const NOTE: &str = "skep.bundle.";
 const NOTE_DIGITS: usize = 32;
-/// In a heading, between the bundle and where it was deployed.
+/// Separates the bundle's digest from the cluster ID in a heading line of a result file.
 const IN_SWARM: &str = " in swarm ";
-/// Headings of one word; of more the oldest are forgotten.
+/// Maximum number of headings in one result file. The oldest are dropped.
 const HEADINGS_MAX: usize = 200;
-/// Bytes of a word that are read: all headings fit.
+/// Maximum bytes read from a result file. This is enough for all headings.
 const HEADINGS_BYTES_MAX: u64 = 64 << 10;
 
-/// Bytes and time of change: what tells two versions of a file apart.
+/// File size in bytes and modification time, which together identify a version of a file.
 type Version = (u64, Option<SystemTime>);
 
-/// What is known of the folder's bundles.
+/// Each bundle's version at the last scan, and whether that version has been handled.
 #[derive(Default)]
 struct Known(BTreeMap<PathBuf, (Version, bool)>);
 
-/// A bundle as it lies there.
+/// A bundle file found by a scan.
 struct Found {
     path: PathBuf,
     version: Version,
 }
 
 impl Known {
-    /// Bundles whose turn it is: unchanged since the last look, and not dealt
-    /// with as they are. `is_told`: there is word of what became of one; `None`: nobody
-    /// can say now, so it is asked again.
+    /// Returns the bundles to deploy: those unchanged since the last scan and not yet handled.
+    /// `is_told` returns whether a bundle has a recorded result, or `None` if that is unknown and
+    /// must be checked again in the next scan.
     fn due(&mut self, found: Vec<Found>, is_told: impl Fn(&Path) -> Option<bool>) -> Vec<PathBuf> {
         let mut known = BTreeMap::new();
         let mut due = Vec::new();
         for Found { path, version } in found {
             let is_done = match self.0.get(&path) {
-                // It has just come, or this agent has just started.
+                // The file is new, or the agent has just started.
                 None => {
                     let Some(is_told) = is_told(&path) else {
                         continue;
@@ -88,7 +89,7 @@ impl Known {
     }
 }
 
-/// Looks into the folder for as long as the agent runs, if there is one.
+/// Starts polling the bundle directory, if one is configured, for as long as the agent runs.
 pub(super) fn watch(flags: &Flags, node: &Node) {
     let Some(folder) = flags.bundle_dir.clone() else {
         return;
@@ -110,15 +111,15 @@ async fn look(folder: PathBuf, own: PathBuf, client: Client, node: Node) {
     let (mut known, mut known_in) = (Known::default(), None);
     loop {
         smol::Timer::after(LOOK_EVERY).await;
-        // Before there is a swarm, or just after a start, nobody takes a stack, and
-        // that is no bundle's fault.
+        // Without a swarm or a leader, for example just after a start, a valid bundle would fail to
+        // deploy.
         let is_led = matches!(node.leader().await, Leadership::Here | Leadership::At(_));
         let swarm = node.view(|view| view.cluster_id().cloned()).await;
         let Some(swarm) = swarm.filter(|_| is_led) else {
             continue;
         };
         if known_in.as_ref() != Some(&swarm) {
-            // The node has joined another one, where none of them was deployed.
+            // The node has joined another swarm, so the cached results no longer apply.
             (known, known_in) = (Known::default(), Some(swarm.clone()));
         }
         let words = Words {
@@ -143,7 +144,7 @@ async fn look(folder: PathBuf, own: PathBuf, client: Client, node: Node) {
             let (bundle, client, words) = (path.clone(), client.clone(), words.clone());
             let said = crate::threads::unblock(move || {
                 let heading = words.heading(&bundle);
-                // While the stick is there for sure.
+                // Do this first: the stick may be removed during the deployment.
                 let note = words.note(&bundle, &heading);
                 let said = client.deploy(&bundle);
                 words.leave(&bundle, &heading, &said);
@@ -157,8 +158,8 @@ async fn look(folder: PathBuf, own: PathBuf, client: Client, node: Node) {
     }
 }
 
-/// The bundles that lie there now, a stack's older ones first as their names have
-/// them; none, if the folder is not there.
+/// Lists the bundles in `folder` in natural name order, so that a stack's older bundles come first.
+/// Returns an empty list if the directory does not exist.
 fn bundles(folder: &Path) -> Vec<Found> {
     let Ok(entries) = fs::read_dir(folder) else {
         return Vec::new();
@@ -166,7 +167,7 @@ fn bundles(folder: &Path) -> Vec<Found> {
     let found = entries.take(FILES_MAX).filter_map(|entry| {
         let entry = entry.ok()?;
         let path = entry.path();
-        // Of the entry itself: a link on a foreign stick leads into this machine.
+        // Do not follow symlinks: one on an untrusted stick could point to a host file.
         let about = entry.metadata().ok()?;
         // macOS writes `._NAME` beside each file, and FAT may hold a name in upper case.
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
@@ -184,7 +185,7 @@ fn bundles(folder: &Path) -> Vec<Found> {
     found
 }
 
-/// How the client is called.
+/// Settings for running skep's client as a subprocess.
 #[derive(Clone)]
 struct Client {
     host: String,
@@ -192,7 +193,7 @@ struct Client {
 }
 
 impl Client {
-    /// What it said, or why it failed.
+    /// Runs `bundle deploy`. Returns its output, or its error text.
     fn deploy(&self, bundle: &Path) -> Result<String, String> {
         log::info!("deploying the bundle {}", bundle.display());
         let mut words = vec![OsStr::new("bundle"), OsStr::new("deploy")];
@@ -203,8 +204,8 @@ impl Client {
         self.run(&words, "")
     }
 
-    /// The swarm has that note. `None`: it does not answer, which must not bring back
-    /// a stack that was replaced long ago.
+    /// Returns whether the swarm has a config for `note`, or `None` if the query fails. A failure
+    /// must not cause a long superseded stack to be redeployed.
     fn is_noted(&self, note: &str) -> Option<bool> {
         let filter = format!("name={}", note_name(note));
         let words = ["config", "ls", "--quiet", "--filter", &filter].map(OsStr::new);
@@ -212,7 +213,8 @@ impl Client {
         Some(!found.trim().is_empty())
     }
 
-    /// Has the swarm keep a note for good: a line, as there may be many in time.
+    /// Stores `note` permanently as a swarm config. A note is one line, because many may
+    /// accumulate.
     fn note(&self, note: &str) {
         let name = note_name(note);
         let words = ["config", "create", &name, "-"].map(OsStr::new);
@@ -221,9 +223,10 @@ impl Client {
         }
     }
 
-    /// `input` is a line at most: nobody reads it before all of it is written.
+    /// Runs the client with the arguments `words`. `input` must be at most one line, because it is
+    /// written to the pipe before the client starts reading.
     fn run(&self, words: &[&OsStr], input: &str) -> Result<String, String> {
-        // Also when the program's file was replaced since.
+        // This works even if the executable has been replaced on disk.
         let mut command = Command::new("/proc/self/exe");
         command.args(["-H", &self.host]).args(words);
         let ran = io::pipe().and_then(|(reader, mut writer)| {
@@ -240,16 +243,16 @@ impl Client {
     }
 }
 
-/// Word of what became of bundles.
+/// Reads and writes the result files of bundle deployments.
 #[derive(Clone)]
 struct Words {
-    /// Where it is left if nothing can be written beside a bundle.
+    /// The fallback directory for result files that cannot be written beside their bundle.
     own: PathBuf,
     swarm: ClusterId,
 }
 
 impl Words {
-    /// There is word of this very bundle in this very swarm.
+    /// Returns whether a result file exists for this bundle's content in this swarm.
     fn is_told(&self, bundle: &Path) -> bool {
         let places = self.places(bundle);
         let words: Vec<PathBuf> = places.iter().flat_map(|place| words_of(place)).collect();
@@ -259,17 +262,17 @@ impl Words {
         let heading = self.heading(bundle);
         words.iter().any(|word| {
             let headings = headings(word);
-            // An older agent left none: its word is of what lay there then.
+            // Older agents wrote no headings. Their result holds until the bundle changes.
             headings.contains(&heading) || headings.is_empty() && is_newer(word, bundle)
         })
     }
 
-    /// What word of a bundle begins with: its digest, and where it was deployed.
+    /// Returns the heading line for a result file: the bundle's digest and the cluster ID.
     fn heading(&self, bundle: &Path) -> String {
         let digest = Bundle::open(bundle, &[]).and_then(|bundle| bundle.digest());
         let about = match digest {
             Ok(digest) => digest.to_string(),
-            // One that was cut off may come again, and whole.
+            // Identify an unreadable bundle by its size: a truncated one may be completed later.
             Err(_) => {
                 let size = fs::metadata(bundle).map_or(0, |about| about.len());
                 format!("{size} bytes")
@@ -281,11 +284,11 @@ impl Words {
     fn leave(&self, bundle: &Path, heading: &str, said: &Result<String, String>) {
         let [beside, own] = self.places(bundle);
         let about = heading.split(IN_SWARM).next();
-        // Other swarms have this bundle, too, and the stick may come round again.
+        // Keep other swarms' headings for this bundle, because the stick may return to them.
         let is_same = |old: &str| old.split(IN_SWARM).next() == about;
         let left = put(&beside, heading, said, is_same).or_else(|_| {
             fs::create_dir_all(&self.own)?;
-            // Here one name stands for many sticks.
+            // Keep all headings: here, bundles from different sticks share one name.
             put(&own, heading, said, |_| true)
         });
         if let Err(e) = left {
@@ -293,39 +296,41 @@ impl Words {
         }
     }
 
-    /// What the swarm remembers of a bundle; `None`: word of it can lie beside it.
+    /// Returns the note that records the bundle in the swarm, or `None` if the bundle's directory
+    /// is writable and can hold the result file.
     fn note(&self, bundle: &Path, heading: &str) -> Option<String> {
         if access(bundle.parent()?, Access::WRITE_OK).is_ok() {
             return None;
         }
-        // Under another name it is another stack.
+        // The same content under another file name is a different stack.
         let name = bundle.file_name()?.to_string_lossy();
         Some(format!("{name} {heading}"))
     }
 
-    /// What word is left beside: the bundle, and its name in the node's own folder.
+    /// Returns the base paths for result files: the bundle's path, and its name in the fallback
+    /// directory.
     fn places(&self, bundle: &Path) -> [PathBuf; 2] {
         let own = self.own.join(bundle.file_name().unwrap_or_default());
         [bundle.to_owned(), own]
     }
 }
 
-/// The config that has a note.
+/// Returns the name of the config that stores `note`.
 fn note_name(note: &str) -> String {
     let hex = Digest::of(note.as_bytes()).hex();
     format!("{NOTE}{hex:.NOTE_DIGITS$}")
 }
 
-/// The words beside a place.
+/// Returns the existing result files for a base path.
 fn words_of(place: &Path) -> Vec<PathBuf> {
     let mut words = [DONE, FAILED].map(|ending| beside(place, ending)).to_vec();
-    // On a foreign stick anything may have such a name.
+    // Accept only regular files: an untrusted stick may hold anything under these names.
     words.retain(|word| fs::symlink_metadata(word).is_ok_and(|about| about.is_file()));
     words
 }
 
-/// Leaves word instead of what was said before; of that, the headings that `stays`
-/// is for are kept.
+/// Writes a result file that replaces any previous one. Keeps the old headings for which `stays`
+/// returns true.
 fn put(
     place: &Path,
     heading: &str,
@@ -339,7 +344,7 @@ fn put(
     }
     all.truncate(HEADINGS_MAX);
     for ending in [DONE, FAILED] {
-        // A link that lies there would lead out of the folder.
+        // Remove first: a symlink with this name could point outside the directory.
         let _ = fs::remove_file(beside(place, ending));
     }
     let (ending, text) = match said {
@@ -350,7 +355,7 @@ fn put(
     fs::File::create_new(beside(place, ending))?.write_all(text.as_bytes())
 }
 
-/// What a word begins with: a line for each bundle and swarm that it is of.
+/// Reads the leading lines of a result file, one per bundle and swarm that it applies to.
 fn headings(word: &Path) -> Vec<String> {
     let mut start = Vec::new();
     let file = fs::File::open(word);
@@ -363,13 +368,13 @@ fn headings(word: &Path) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-/// A bundle has not changed since there is word of it.
+/// Returns whether the bundle is unmodified since the result file `word` was written.
 fn is_newer(word: &Path, bundle: &Path) -> bool {
     let changed = |path: &Path| fs::metadata(path).and_then(|about| about.modified()).ok();
     changed(word) >= changed(bundle)
 }
 
-/// Tells it in the log, and among the events.
+/// Logs the result of a deployment and publishes it as an event.
 fn tell(node: &Node, bundle: &Path, said: Result<String, String>) {
     let name = bundle.display().to_string();
     let mut attributes = Labels::from([("name".to_owned(), name.clone())]);
@@ -417,12 +422,12 @@ mod tests {
         let mut look = |size, is_told| known.due(found(size), |_| Some(is_told)).len();
         let looks = [(1, false), (2, false), (2, false), (2, true), (2, false)];
         assert_eq!(looks.map(|(size, told)| look(size, told)), [0, 0, 1, 0, 0]);
-        // Another file under the same name, whatever was said of the old one.
+        // A changed file under the same name is due, regardless of the old result.
         assert_eq!([look(3, true), look(3, true), look(3, true)], [0, 1, 0]);
-        // Away, and back: the same, and then another one.
+        // The stick is removed and reinserted, with the same bundle and then with another.
         for (is_told, due) in [(true, 0), (false, 1)] {
             assert!(known.due(Vec::new(), |_| None).is_empty());
-            // As long as nobody can say what became of it, it waits.
+            // The bundle is not due while its result is unknown.
             for says in [None, None, Some(is_told)] {
                 assert!(known.due(found(3), |_| says).is_empty());
             }
@@ -430,7 +435,7 @@ mod tests {
         }
     }
 
-    /// A stick that goes when it is dropped.
+    /// A temporary directory that stands in for a USB stick. It is removed on drop.
     struct Stick(PathBuf);
 
     impl Stick {
@@ -448,7 +453,7 @@ mod tests {
             }
         }
 
-        /// What is no bundle is known by its size.
+        /// Writes an invalid bundle, which is identified by its size.
         fn put(&self, content: &str) -> PathBuf {
             let bundle = self.0.join("app.skep");
             fs::write(&bundle, content).unwrap();
@@ -469,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stacks_bundles_have_their_turn_by_their_numbers() {
+    fn bundles_are_listed_in_natural_name_order() {
         let stick = Stick::new("numbers");
         let folder = &stick.0;
         let names = ["a.skep", "a.1.skep", "a.2.skep", "a.10.skep"];
@@ -481,14 +486,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stick_that_comes_round_again_brings_nothing_old() {
+    fn a_stick_returning_from_another_swarm_is_not_redeployed() {
         let stick = Stick::new("round");
         let (here, there) = (stick.words("here"), stick.words("there"));
         let bundle = stick.put("1");
         deploy(&here, &bundle);
         deploy(&there, &bundle);
         assert!(here.is_told(&bundle));
-        // Something else under that name, and the first again: somebody wants it.
+        // Replacing the bundle and then restoring it is deliberate, so both are deployed.
         for content in ["22", "1"] {
             deploy(&here, &stick.put(content));
         }
@@ -496,10 +501,10 @@ mod tests {
     }
 
     #[test]
-    fn read_only_sticks_with_one_name_are_told_apart() {
+    fn distinguishes_same_named_bundles_on_read_only_sticks() {
         let stick = Stick::new("read-only");
         let here = stick.words("here");
-        // No word can be left where a folder lies.
+        // A directory with the result file's name makes the write fail.
         fs::create_dir(beside(&stick.put("1"), DONE)).unwrap();
         for content in ["1", "22"] {
             deploy(&here, &stick.put(content));
@@ -508,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn word_that_an_older_agent_left_holds_until_the_bundle_changes() {
+    fn result_file_without_headings_holds_until_the_bundle_changes() {
         let stick = Stick::new("older");
         let (here, bundle) = (stick.words("here"), stick.put("1"));
         fs::write(beside(&bundle, DONE), "Creating service app_web\n").unwrap();

@@ -1,7 +1,7 @@
-//! How the node is doing: measured now and then, said when it is news.
+//! Periodically measures the node's condition and sends changes to the engine.
 //!
-//! Invariant: a node that idles says nothing. Images are looked at more often
-//! than load, for others may want them.
+//! Invariant: an idle node sends nothing. Images are checked more often than load, because other
+//! nodes may want to download them.
 
 use super::address;
 use super::spine::{Message, Spine};
@@ -16,15 +16,14 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks at tables in memory.
+/// Poll interval for state that is held in memory.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// The load is measured with every so manieth look: it is an average over a
-/// minute.
+/// Load is measured once per this many polls, because it is a one-minute average.
 const LOAD_EVERY: u32 = 6;
-/// Parts that load is measured in.
+/// Load is reported in units of 1/`PARTS` of capacity.
 const PARTS: f64 = 16.0;
 
-/// What the engine was told last; clones are the same.
+/// Holds the condition last sent to the engine. Clones share it.
 #[derive(Clone)]
 pub(super) struct Said {
     spine: Spine,
@@ -33,8 +32,8 @@ pub(super) struct Said {
 }
 
 impl Said {
-    /// Looks at the node's ports now: a request is not to be refused for one that
-    /// was given back a moment ago.
+    /// Refreshes the node's listening ports now, so that a request is not rejected because of a
+    /// port that was just released.
     pub(super) async fn look_at_ports(&self) {
         self.change(|_| {}).await;
     }
@@ -53,7 +52,7 @@ impl Said {
     }
 }
 
-/// Measures as long as the agent runs.
+/// Starts the measurement task, which runs for the lifetime of the agent.
 pub(super) fn watch(
     spine: &Spine,
     swarm: &Swarm,
@@ -77,7 +76,7 @@ async fn run(said: Said, swarm: Swarm, images: skep_images::Store, cpus: u32) {
         look_from_outside(spine, network, &mut elsewhere).await;
         network.set_paths(swarm.narrow_paths()).await;
         let store = images.clone();
-        // Whoever changes the table holds it while a slow card syncs.
+        // This can block: writers hold the image table's lock during a slow fsync.
         let images = crate::threads::unblock(move || held(&store)).await;
         let (lacks_vxlan, link_mtu) = (network.lacks_vxlan().await, network.link_mtu().await);
         let load = (look % LOAD_EVERY == 0).then(|| measure(cpus));
@@ -95,14 +94,14 @@ async fn run(said: Said, swarm: Swarm, images: skep_images::Store, cpus: u32) {
     }
 }
 
-/// Learns from others whether a router translates this node's address. `known`:
-/// what they said at the last look.
+/// Detects from the addresses that peers report whether this node is behind NAT. `known` holds the
+/// reports from the previous poll.
 async fn look_from_outside(spine: &Spine, network: &Network, known: &mut BTreeSet<Translated>) {
     let seen = spine.view(|view| view.elsewhere()).await;
     if seen == *known {
         return;
     }
-    // Looked at once: an own address may be gone later.
+    // Check each report only once: a local address may be removed later.
     let mut news = seen.difference(known);
     let translated = news.find(|of| !address::is_own(of.from));
     if translated.is_some() || seen.is_empty() {
@@ -125,7 +124,7 @@ fn measure(cpus: u32) -> Load {
     }
 }
 
-/// Processes that ran or wanted to, over the last minute.
+/// Returns the one-minute load average from the text of `/proc/loadavg`.
 fn running_of(loadavg: &str) -> f64 {
     let first = loadavg.split_ascii_whitespace().next();
     first.and_then(|of| of.parse().ok()).unwrap_or(0.0)
@@ -141,12 +140,12 @@ fn kilobytes(meminfo: &str, name: &str) -> f64 {
     number.and_then(|of| of.parse().ok()).unwrap_or(0.0)
 }
 
-/// Sixteenths of the whole, rounded; as many as fit.
+/// Returns `some / whole` in sixteenths, rounded and capped at `u8::MAX`.
 fn parts(some: f64, whole: f64) -> u8 {
     if whole <= 0.0 {
         return 0;
     }
-    // A cast of floats ends at the bounds of the type.
+    // A float-to-integer cast saturates.
     (some / whole * PARTS).round() as u8
 }
 
@@ -155,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn load_is_coarse() {
+    fn load_is_measured_in_sixteenths_and_small_changes_are_ignored() {
         assert_eq!(parts(running_of("1.50 0.7 0.5 2/300 999\n"), 4.0), 6);
         assert_eq!(parts(running_of("900.0 1 1"), 1.0), u8::MAX);
         assert_eq!(parts(running_of(""), 0.0), 0);

@@ -1,16 +1,16 @@
-//! Which devices this node has below `/dev`, for whoever places tasks.
+//! Lists the node's devices under `/dev`, for use by the scheduler.
 
 use skep_control::model::{devices_told, is_device_told};
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-/// How deep folders are looked into: `/dev/bus/usb/001` is three deep.
+/// Maximum directory depth to scan. `/dev/bus/usb/001` has depth 3.
 const DEPTH_MAX: usize = 3;
-/// Entries that are looked at in all: a board has some hundred.
+/// Maximum total number of entries to scan. A typical node has a few hundred.
 const ENTRIES_MAX: usize = 4096;
 
-/// What the node says of them; a fraction of a millisecond's work.
+/// Returns the value of the node's devices label. Takes less than a millisecond.
 pub(super) fn there() -> String {
     let mut names = Vec::new();
     look(
@@ -45,7 +45,7 @@ fn look(folder: &Path, prefix: &str, depth: usize, left: &mut usize, names: &mut
             }
             continue;
         }
-        // Names by serial number are links.
+        // Names by serial number are symlinks.
         let is_device = |kind: fs::FileType| kind.is_char_device() || kind.is_block_device();
         let leads_to_one = || fs::metadata(entry.path()).is_ok_and(|of| is_device(of.file_type()));
         if is_device(kind) || (kind.is_symlink() && leads_to_one()) {

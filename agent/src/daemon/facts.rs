@@ -1,4 +1,4 @@
-//! What a node is: read once from the kernel, told to the API and the engine.
+//! Static facts about the node, read once from the kernel and passed to the API and the engine.
 
 use super::Flags;
 use crate::backend::{Controllers, NodeFacts};
@@ -14,13 +14,14 @@ use std::path::Path;
 
 /// Billionths of a CPU.
 const NANOS_PER_CPU: i64 = 1_000_000_000;
-/// Where Raspberry Pis have the kernel's command line, the newer systems first:
-/// those have a file at the older place, too, which nobody reads.
+/// Locations of the kernel command line on a Raspberry Pi, newer systems first. Newer systems also
+/// have an unused file at the old location.
 const KERNEL_LINES: [&str; 2] = ["/boot/firmware/cmdline.txt", "/boot/cmdline.txt"];
-/// Docker's name for a file system that no container's root can be on.
+/// Docker's name for overlayfs, which cannot back a container's root file system.
 const OVERLAY: &str = "overlayfs";
 
-/// Reads everything; only the id can fail, since it must be kept.
+/// Collects all facts. Fails if the node ID cannot be stored, or if a label or generic resource
+/// flag is invalid.
 pub(super) fn read(flags: &Flags) -> Result<NodeFacts> {
     let kernel = rustix::system::uname();
     let text = |part: &std::ffi::CStr| part.to_string_lossy().into_owned();
@@ -52,13 +53,13 @@ pub(super) fn read(flags: &Flags) -> Result<NodeFacts> {
     })
 }
 
-/// Whether the kernel forwards between interfaces now; the network turns it on.
+/// Returns whether IPv4 forwarding is currently enabled. The network module enables it.
 pub(super) fn forwards() -> bool {
     let forwarding = fs::read_to_string("/proc/sys/net/ipv4/ip_forward");
     forwarding.is_ok_and(|text| text.trim() == "1")
 }
 
-/// The same for the cluster.
+/// Converts the facts to the node description that the cluster uses.
 pub(super) fn describe(facts: &NodeFacts) -> NodeDescription {
     let plugin = |kind: &str, name: &str| PluginDescription {
         kind: kind.to_owned(),
@@ -89,7 +90,7 @@ pub(super) fn describe(facts: &NodeFacts) -> NodeDescription {
     }
 }
 
-/// This node's own id, made at its first start.
+/// Returns this node's ID, generating and storing it on the first start.
 fn identity(folder: &Path) -> Result<String> {
     fs::create_dir_all(folder).map_err(|e| disk::failure("mkdir", folder, &e))?;
     let path = folder.join("id");
@@ -103,7 +104,7 @@ fn identity(folder: &Path) -> Result<String> {
     Ok(id)
 }
 
-/// `slot=3` is counted, `gpu=uuid-1` is one of several that have names.
+/// Parses generic resources. `slot=3` is a discrete resource, and `gpu=uuid-1` is a named one.
 fn generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
     let parsed = pairs.iter().map(|pair| {
         let found = pair.split_once('=');
@@ -141,7 +142,7 @@ fn labels(pairs: &[String]) -> Result<Labels> {
     Ok(labels)
 }
 
-/// Bytes of the machine's memory.
+/// Returns the host's total memory in bytes.
 fn memory() -> i64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kilobytes = text
@@ -152,7 +153,7 @@ fn memory() -> i64 {
     kilobytes.unwrap_or(0).saturating_mul(1024)
 }
 
-/// `KEY="value"` of os-release.
+/// Returns the unquoted value of `KEY="value"` in the text of os-release.
 fn quoted(text: &str, key: &str) -> Option<String> {
     let line = text
         .lines()
@@ -160,8 +161,8 @@ fn quoted(text: &str, key: &str) -> Option<String> {
     Some(line.trim_matches('"').to_owned())
 }
 
-/// As the shim will find them, which is what limits depend on: a controller
-/// that the kernel has and nobody mounted is none.
+/// Returns the cgroup controllers that the shim can use to enforce limits. A controller that the
+/// kernel supports but that is not mounted counts as missing.
 fn controllers(machine: &Machine) -> Controllers {
     let quota = Path::new("/sys/fs/cgroup/cpu/cpu.cfs_quota_us");
     Controllers {
@@ -176,7 +177,8 @@ fn controllers(machine: &Machine) -> Controllers {
     }
 }
 
-/// What the operator can do about it; that there is no limit, `info` says.
+/// Returns warnings that explain how to fix the host's setup. `info` separately reports which
+/// limits are unsupported.
 fn advice(controllers: Controllers, filesystem: &str) -> Vec<String> {
     let mut advice = Vec::new();
     if !controllers.memory {
@@ -198,7 +200,7 @@ fn advice(controllers: Controllers, filesystem: &str) -> Vec<String> {
     advice
 }
 
-/// The name that Docker shows for the file system under a folder.
+/// Returns Docker's name for the type of the file system that holds `folder`.
 fn filesystem(folder: &Path) -> String {
     let Ok(stat) = rustix::fs::statfs(folder) else {
         return "unknown".into();
@@ -223,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generic_resources_are_counted_or_named() {
+    fn parses_discrete_and_named_generic_resources() {
         let of = |pair: &str| generic_resources(&[pair.to_owned()]);
         let counted = of("slot=3").unwrap()[0].discrete_resource_spec.clone();
         assert_eq!(
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_operator_is_told_what_to_do() {
+    fn warnings_include_a_remedy() {
         let all = Controllers {
             memory: true,
             ..Controllers::default()
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn os_release_values_lose_their_quotes() {
+    fn os_release_values_are_unquoted() {
         let text = "NAME=x\nPRETTY_NAME=\"Debian GNU/Linux 12\"\nVERSION_ID=12\n";
         assert_eq!(
             quoted(text, "PRETTY_NAME").as_deref(),

@@ -1,9 +1,8 @@
-//! The thread that makes the engine's writes durable.
+//! The log writer thread, which makes the engine's writes durable.
 //!
-//! Invariant: batches are done in order, each with one sync a log, and only
-//! then is `Stored` told. A disk that fails is told to those who wait, and
-//! tried again: the agent keeps working meanwhile, since what runs does not
-//! depend on it.
+//! Invariant: batches are written in order, with one fsync per log, and `Stored` is sent only
+//! afterwards. A disk error is reported to the waiting requests and the write is retried. The agent
+//! keeps working meanwhile, because running containers do not depend on the write.
 
 use super::spine::{Message, Spine};
 use crate::error::{Error, Result};
@@ -14,18 +13,18 @@ use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Batches that wait for the disk: one a request or restart, so that a node
-/// with a full disk still answers while users find out why.
+/// Maximum number of queued batches. Each request or restart adds one, so a node with a full disk
+/// keeps responding while users investigate.
 const BATCHES_MAX: usize = 1024;
-/// Between two tries of a disk that is full or failing.
+/// Delay between write attempts on a full or failing disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 type Batch = (Vec<Write>, u64);
 
-/// The way to the thread.
+/// A handle to the log writer thread.
 pub(super) struct Keeper(Sender<Batch>, WriteError);
 
-/// Why the logs cannot be written, for as long as they cannot.
+/// The current write error, or `None` while the logs are writable.
 pub(super) type WriteError = Arc<Mutex<Option<String>>>;
 
 /// The engine's two logs.
@@ -51,7 +50,7 @@ impl Keeper {
     }
 
     pub(super) fn keep(&self, writes: Vec<Write>, stored: u64) {
-        // Closed only when its thread has ended, and then so does the agent.
+        // The channel closes only when the thread has ended, and then the agent exits too.
         let _ = self.0.send_blocking((writes, stored));
     }
 }
@@ -65,7 +64,7 @@ fn keep(
 ) {
     let set_error = |error| *shared.lock().unwrap_or_else(PoisonError::into_inner) = error;
     while let Ok((mut writes, mut stored)) = batches.recv_blocking() {
-        // Whatever else waits goes with the same sync.
+        // Add all other queued batches, so that they share one fsync.
         while let Ok((more, later)) = batches.try_recv() {
             writes.extend(more);
             stored = later;
@@ -77,10 +76,10 @@ fn keep(
                 set_error(Some(error.message.clone()));
                 told = true;
             }
-            // Who asked may be at another node.
+            // Add the host name: the client may be connected to another node.
             let system = rustix::system::uname();
             let error = error.within(system.nodename().to_string_lossy());
-            // Never waited for: the loop may itself wait for this thread.
+            // Must not block: the engine loop may be waiting for this thread.
             spine.try_send(Message::NotStored(error));
             std::thread::sleep(RETRY_PAUSE);
             if batches.is_closed() && batches.is_empty() {
@@ -96,7 +95,7 @@ fn keep(
 }
 
 impl Logs {
-    /// Does all writes, in order; trying them again does no harm.
+    /// Applies all writes in order and syncs both logs. It is safe to retry.
     fn apply(&mut self, writes: &mut [Write], metrics: &Metrics) -> Result<()> {
         for write in writes {
             let (log, bytes) = match write {
@@ -107,7 +106,7 @@ impl Logs {
                 Write::Replace { log, bytes, older } => {
                     self.log(*log).replace(bytes, *older)?;
                     if let Older::Keep(_) = older {
-                        // Tried again it would take its own copies for older ones.
+                        // Otherwise a retry would rotate the new log into the older copies.
                         *older = Older::Stay;
                     }
                     (log, bytes)
@@ -129,7 +128,7 @@ impl Logs {
     }
 }
 
-/// What the metrics call a log.
+/// Returns the log's name in metrics.
 fn name(log: engine::Log) -> &'static str {
     match log {
         engine::Log::Consensus => "consensus",
@@ -142,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_fails_costs_no_older_log() {
+    fn retrying_a_failed_write_keeps_the_older_logs() {
         let folder = std::env::temp_dir().join(format!("skep-keeper-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&folder);
         let open = |name| Log::open(&folder.join(name)).expect("opens").0;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// Measures them. `memory_bytes` is the machine's memory.
+/// Returns the current values of the labels. `memory_bytes` is the host's total memory.
 pub(super) fn measure(run_dir: &Path, memory_bytes: i64) -> Labels {
     let mut labels = Labels::from([(DEVICES_LABEL.to_owned(), devices::there())]);
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_of_an_ancestor_counts() {
+    fn memory_limit_includes_ancestor_cgroups() {
         let root = std::env::temp_dir().join(format!("skep-cgroups-{}", std::process::id()));
         fs::create_dir_all(root.join("slice/unit")).unwrap();
         fs::write(root.join("slice/unit/memory.max"), "max\n").unwrap();

@@ -1,6 +1,6 @@
-//! The agent's own log: standard error, one line an event, in one write so
-//! that lines of different threads never mix. It keeps nothing. The journal of
-//! systemd is told priorities, and no times: it has its own.
+//! The agent's logger. It writes each record to standard error as one line in a single write, so
+//! that output from different threads never interleaves. It buffers nothing. Lines for the systemd
+//! journal have a priority prefix and no timestamp, because the journal adds its own.
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use skep_control::model::WallTime;
@@ -17,7 +17,7 @@ impl Log for Stderr {
     }
 
     fn log(&self, record: &Record<'_>) {
-        // A library's information is this program's detail.
+        // Below warning level, show records from dependencies only when tracing.
         let ours = record.target().starts_with("skep");
         if !ours && record.level() > Level::Warn && log::max_level() < LevelFilter::Trace {
             return;
@@ -26,7 +26,7 @@ impl Log for Stderr {
             true => journal_line(record),
             false => line(now(), record),
         };
-        // Nobody is left to tell when stderr is gone.
+        // A failure to write to stderr cannot be reported anywhere.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
     }
 
@@ -40,14 +40,14 @@ fn now() -> WallTime {
     }))
 }
 
-/// `2026-01-02T03:04:05.678Z WARN executor: what happened`.
+/// Formats a record as `2026-01-02T03:04:05.678Z WARN executor: message`.
 fn line(at: WallTime, record: &Record<'_>) -> String {
     let at = at.to_string();
     let millis = at.get(..23).unwrap_or(&at);
     format!("{millis}Z {:<5} {}\n", record.level(), event(record))
 }
 
-/// `<4>executor: what happened`, with syslog's number of the level: sd-daemon(3).
+/// Formats a record as `<4>executor: message`, with the syslog priority as in sd-daemon(3).
 fn journal_line(record: &Record<'_>) -> String {
     let priority = match record.level() {
         Level::Error => 3,
@@ -65,14 +65,14 @@ fn event(record: &Record<'_>) -> String {
     format!("{place}: {text}")
 }
 
-/// Whether standard error is still what systemd connected with its journal.
+/// Returns whether standard error is connected to the systemd journal.
 fn is_journal() -> bool {
     let told = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let stream = rustix::fs::fstat(std::io::stderr());
     stream.is_ok_and(|stream| told == format!("{}:{}", stream.st_dev, stream.st_ino))
 }
 
-/// Sends everything up to `level` to stderr; later calls change the level only.
+/// Installs the logger with `level` as the maximum level. Later calls only change the level.
 pub(crate) fn install(level: LevelFilter) {
     static PLAIN: Stderr = Stderr { is_journal: false };
     static JOURNAL: Stderr = Stderr { is_journal: true };
@@ -80,7 +80,7 @@ pub(crate) fn install(level: LevelFilter) {
         true => &JOURNAL,
         false => &PLAIN,
     };
-    // Only a second installation fails, and then it is the same logger.
+    // This fails only if the same logger is already installed.
     let _ = log::set_logger(logger);
     log::set_max_level(level);
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_one_line() {
+    fn a_multi_line_record_is_logged_as_one_line() {
         let at = WallTime(1_700_000_000_123_456_789);
         let text = line(
             at,
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_is_told_priorities_and_no_times() {
+    fn journal_lines_have_a_priority_and_no_timestamp() {
         let text = journal_line(
             &Record::builder()
                 .level(Level::Warn)

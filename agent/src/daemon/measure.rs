@@ -1,11 +1,11 @@
-//! How the node stands, for its metrics: gathered when somebody asks.
+//! Collects the node's state for the metrics endpoint on each scrape.
 
 use super::node::Node;
 use crate::backend::NodeFacts;
 use crate::metrics::{Managed, Server, Snapshot, Swarm};
 use skep_control::engine::View;
 
-/// Serves the metrics, if the operator wants them served.
+/// Starts the metrics server, if one is configured.
 pub(super) fn serve(server: Option<Server>, node: &Node) {
     let Some(server) = server else {
         return;

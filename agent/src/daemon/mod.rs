@@ -1,10 +1,10 @@
-//! The node's spine: wires the organs together and runs the one loop that
-//! calls the engine. It knows every organ and decides nothing itself.
+//! The agent daemon: connects the subsystems and runs the single loop that drives the
+//! engine (`spine`). It makes no decisions itself. `keeper` is the log writer thread.
 //!
 //! ```text
 //!   api ──request──► spine ──step──► engine
 //!    ▲                 │ writes ► keeper ─► storage ──Stored──► spine
-//!    └────answer───────┤ routes ► network
+//!    └───response──────┤ routes ► network
 //!                      └ steps ─► executor ──observations─────► spine
 //! ```
 
@@ -55,29 +55,31 @@ use std::sync::Arc;
 use std::time::Duration;
 use swarm::Swarm;
 
-/// Observations that wait for the loop.
+/// Maximum number of observations queued for the engine loop.
 const OBSERVATIONS_MAX: usize = 1024;
-/// Streams of other nodes that wait to be served; more wait at the other end.
+/// Maximum number of incoming peer streams queued for the API server. Further ones wait at the
+/// sender.
 const PEER_STREAMS_MAX: usize = 64;
-/// Questions for what other nodes have; a task asks one at a time.
+/// Maximum number of queued requests to fetch from other nodes. Each task sends one at a time.
 const ASKS_MAX: usize = 64;
-/// Only root may look into a node's data: layers hold set-id programs, and
-/// records environments.
+/// Only root may access the data directory: layers contain setuid programs, and records contain
+/// environment variables.
 const DATA_MODE: u32 = 0o700;
-/// Nor into its run folder, but for the socket, whose group may be a user's.
+/// Other users may traverse the run directory but not list it, so that the API socket's group can
+/// reach the socket.
 const RUN_MODE: u32 = 0o711;
-/// So long does code stay mapped that nobody runs: a start's, a deployment's.
-/// Mapping what is run again costs less than a millisecond.
+/// Interval at which the executable's code pages are unmapped, to release code that ran only during
+/// startup or a deployment. Faulting pages back in takes less than a millisecond.
 const CODE_KEPT: Duration = Duration::from_secs(60);
-/// Between two looks for containers that left the swarm's networks: a table in
-/// memory, empty on most nodes.
+/// Interval between checks for containers that left swarm networks. The check reads an in-memory
+/// table that is empty on most nodes.
 const ATTACHMENTS_EVERY: Duration = Duration::from_secs(10);
-/// Between two looks for the data directory's disk.
+/// Interval between checks that the data directory's disk is mounted.
 const DISK_RETRY: Duration = Duration::from_secs(1);
-/// Exit code for wrong flags, as Docker's.
+/// Exit code for invalid flags, the same as Docker's.
 const USAGE: u8 = 125;
 
-/// Runs the agent; `args` begins with the word `agent`.
+/// Runs the agent. The first element of `args` is `agent`.
 pub(crate) fn main(args: &[OsString]) -> ExitCode {
     let flags = match Flags::try_parse_from(args) {
         Ok(flags) => flags,
@@ -92,7 +94,7 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
     logger::install(flags.log_level);
     crate::shim::files::raise();
     crate::threads::spawn(keep_little_code()).detach();
-    // Not smol's: whoever waits there takes turns at the reactor.
+    // Not `smol::block_on`, which would make this thread take turns running the reactor.
     match smol::future::block_on(run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -111,8 +113,8 @@ async fn run(flags: Flags) -> Result<()> {
     serve(flags).await
 }
 
-/// Waits until the disk of the data directory is mounted. On the empty mount point
-/// the node would start as a new one.
+/// Waits until the data directory's disk is mounted. With an empty mount point, the agent would
+/// start as a new node.
 async fn wait_for_disk(data_dir: &Path) {
     let mut is_logged = false;
     while let Some(point) = Mounts::read().missing(&resolved(data_dir)) {
@@ -131,7 +133,7 @@ async fn serve(flags: Flags) -> Result<()> {
     make_folder(&flags.run_dir, RUN_MODE)?;
     let _lock = storage::lock(&flags.data_dir)?;
     let signals = Signals::new([Signal::Term, Signal::Int])?;
-    // Bound first: a second agent on the same socket must not get any further.
+    // Bind first, so that a second agent on the same socket fails here.
     let mut server = Server::bind(&flags.api_hosts(), flags.tls_files().as_ref())?;
     let door = open_door(&flags, &mut server);
     let scraped = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
@@ -188,7 +190,8 @@ async fn serve(flags: Flags) -> Result<()> {
     Ok(())
 }
 
-/// Stops the API, the transport and the engine, and the containers if they are to go.
+/// Stops the API, the transport and the engine. Also stops the containers if `--drain-on-exit` is
+/// set or the host is shutting down.
 async fn shut_down(
     flags: &Flags,
     parts: &Parts,
@@ -200,7 +203,7 @@ async fn shut_down(
     drop(stop);
     smol::future::zip(serving, parts.swarm.hand_over(!drains)).await;
     parts.swarm.close().await;
-    // Before the containers go: the engine must not take it for failures.
+    // Stop the engine first, so that it does not see the containers' exits as failures.
     parts.spine.send(Message::Stop).await;
     let _ = crate::threads::unblock(move || engine_thread.join()).await;
     if drains {
@@ -209,7 +212,7 @@ async fn shut_down(
     log::info!("stopped");
 }
 
-/// What of this node the others reach.
+/// Collects the parts of this node that other nodes can access.
 async fn others(
     streams: Sender<PeerStream>,
     executor: &Executor,
@@ -222,7 +225,7 @@ async fn others(
     }
 }
 
-/// What goes on beside the API for as long as the agent runs.
+/// Starts the background tasks that run for the lifetime of the agent.
 fn look_after(flags: &Flags, scraped: Option<metrics::Server>, asks: Receiver<Ask>, node: &Node) {
     let Parts {
         executor,
@@ -239,7 +242,7 @@ fn look_after(flags: &Flags, scraped: Option<metrics::Server>, asks: Receiver<As
     crate::threads::spawn(keep_attachments(node.clone())).detach();
 }
 
-/// The leader is told of containers that are gone from the swarm's networks.
+/// Periodically notifies the leader of containers that have left swarm networks.
 async fn keep_attachments(node: Node) {
     loop {
         smol::Timer::after(ATTACHMENTS_EVERY).await;
@@ -247,7 +250,7 @@ async fn keep_attachments(node: Node) {
     }
 }
 
-/// The swarm is told what containers without a service are called.
+/// Forwards the names of standalone containers to the engine, which publishes them to the swarm.
 async fn tell_names(executor: Executor, spine: Spine) {
     let names = executor.network().names().await;
     while let Ok(names) = names.recv().await {
@@ -262,7 +265,7 @@ async fn keep_little_code() {
     }
 }
 
-/// The image store, and how it reaches registries.
+/// Opens the image store and configures its registry access.
 async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
     let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
     let registries = registries.with_proxies(Proxies::from_environment());
@@ -273,8 +276,8 @@ async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
     Ok(images)
 }
 
-/// What containers mount in place of the agent's own sockets. Without it they
-/// lose the API with this agent, and nothing else.
+/// Opens the stable API socket that containers mount instead of the agent's own sockets. On
+/// failure, the only effect is that containers lose API access when this agent exits.
 fn open_door(flags: &Flags, server: &mut Server) -> Option<Door> {
     let opened = Door::open(&flags.run_dir, &server.paths()).and_then(|(door, listeners)| {
         server.add(listeners)?;
@@ -286,7 +289,7 @@ fn open_door(flags: &Flags, server: &mut Server) -> Option<Door> {
         .ok()
 }
 
-/// The containers and networks of the node; not yet adopted.
+/// Opens the node's networks and creates the executor. Existing containers are not adopted yet.
 async fn open_executor(
     flags: &Flags,
     images: &skep_images::Store,
@@ -319,7 +322,7 @@ async fn open_executor(
     )
 }
 
-/// The log's first lines.
+/// Logs the version, the host name and any startup warnings.
 fn introduce(facts: &NodeFacts) {
     log::info!("skep {} on {}", crate::VERSION, facts.hostname);
     for warning in &facts.warnings {
@@ -327,7 +330,7 @@ fn introduce(facts: &NodeFacts) {
     }
 }
 
-/// What becomes of the containers.
+/// Returns the log text for what happens to the containers at shutdown.
 fn fate(drains: bool) -> &'static str {
     match drains {
         true => "are stopped too",
@@ -335,7 +338,7 @@ fn fate(drains: bool) -> &'static str {
     }
 }
 
-/// The engine as it was left, and the files that it is kept in.
+/// Opens the engine's logs and restores the engine from them.
 async fn open_engine(
     flags: &Flags,
     identity: &Identity,
@@ -344,7 +347,7 @@ async fn open_engine(
 ) -> Result<(Engine, Logs)> {
     let folder = flags.data_dir.join("consensus");
     let (consensus, consensus_bytes) = Log::open(&folder)?;
-    // It is begun anew where others may know what was in it; and if none does?
+    // A damaged log is reset if peers may have its contents. Keep a copy in case none does.
     if Journal::recover(engine::Log::Consensus, &consensus_bytes).is_err()
         && let Err(error) = storage::keep_damaged(&folder)
     {
@@ -384,7 +387,7 @@ async fn open_engine(
     Ok((engine, Logs { consensus, node }))
 }
 
-/// What the node signs its records with.
+/// Returns the source of the keys that sign this node's gossip records.
 fn gossip_keys(key: Arc<NodeKey>) -> KeySource {
     Box::new(move || Box::new(GossipKeys(key.clone())))
 }
@@ -399,7 +402,7 @@ fn make_folder(folder: &Path, mode: u32) -> Result<()> {
     Ok(())
 }
 
-/// Resolves at the first signal; a second one ends the process at once.
+/// Waits for the first signal. A second signal exits the process immediately.
 async fn wait_for(mut signals: Signals) {
     if let Some(Ok(signal)) = signals.next().await {
         log::info!("{signal:?} received");

@@ -1,4 +1,4 @@
-//! The node as its API sees it: everything is handed to whose it is.
+//! Implements the API's `Backend` by delegating each call to the responsible subsystem.
 
 use super::spine::Spine;
 use super::swarm::Swarm;
@@ -15,7 +15,7 @@ use skep_images::registry::Transfer;
 use smol::channel::Sender;
 use std::sync::Arc;
 
-/// The node; clones are the same node.
+/// A shared handle to the node's subsystems.
 #[derive(Clone)]
 pub(super) struct Node(pub(super) Arc<Parts>);
 
@@ -63,7 +63,7 @@ impl Backend for Node {
         moves: Sender<Transfer>,
     ) -> Result<()> {
         let hear = |at| {
-            // A slow client hears less.
+            // Drop progress updates if the client is slow.
             let _ = moves.try_send(at);
         };
         self.0.swarm.bring_image(name, platform, hear).await

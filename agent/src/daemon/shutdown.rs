@@ -1,7 +1,7 @@
-//! Stops the containers when the machine shuts down.
+//! Stops the containers when the host shuts down.
 //!
-//! Containers outlive the agent, so its own unit cannot promise that. A second unit,
-//! which only stops at shutdown and after the agent, runs [`stop_containers`].
+//! Containers outlive the agent, so the agent's systemd unit cannot guarantee this. A second unit,
+//! which stops only at shutdown and after the agent, runs [`stop_containers`].
 
 use super::{ASKS_MAX, Flags, open_executor, open_images};
 use crate::backend::EventLog;
@@ -11,8 +11,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// For systemd to say whether the machine stops: a slow board's takes a second,
-/// and one that hangs must not keep the agent from ending.
+/// Timeout for querying systemd's state. The query takes a second on a slow node, and a hung
+/// systemd must not block the agent's exit.
 const SYSTEMD_ANSWERS: Duration = Duration::from_secs(10);
 
 /// Gives every running container its stop signal and grace period. Their restart
@@ -34,9 +34,9 @@ pub(super) async fn stop_containers(flags: &Flags) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether systemd is stopping the whole machine. The agent then says goodbye
-/// to the swarm, which replaces its tasks at once. After a wrong "no", the swarm waits
-/// for half a minute, and [`stop_containers`] still stops them.
+/// Returns whether systemd is shutting down the host. If so, the agent notifies the swarm, which
+/// replaces its tasks at once. After a false negative, the swarm waits 30 seconds, and
+/// [`stop_containers`] still stops the containers.
 pub(super) async fn machine_stops() -> bool {
     if !Path::new("/run/systemd/system").exists() {
         return false;
@@ -48,7 +48,7 @@ pub(super) async fn machine_stops() -> bool {
     says_so(SYSTEMD_ANSWERS, asked).await
 }
 
-/// What is answered within that time; no answer is no.
+/// Returns the result of `answer`, or false if it takes longer than `time`.
 async fn says_so(time: Duration, answer: impl Future<Output = bool>) -> bool {
     let late = async {
         smol::Timer::after(time).await;
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_machine_that_stops_takes_its_containers_along() {
+    fn only_the_stopping_state_counts_as_a_shutdown() {
         assert!(is_stopping(b"stopping\n"));
         for state in ["running\n", "degraded\n", "starting\n", "offline\n", ""] {
             assert!(!is_stopping(state.as_bytes()), "{state}");
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_systemd_that_hangs_does_not_keep_the_agent() {
+    fn a_hung_systemd_query_times_out_as_false() {
         use smol::future::{block_on, pending, ready};
         assert!(block_on(says_so(Duration::MAX, ready(true))));
         assert!(!block_on(says_so(Duration::ZERO, pending())));
