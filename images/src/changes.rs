@@ -1,18 +1,17 @@
-//! The Dockerfile lines that `docker import -c` and `commit -c` take, applied to
-//! what an image asks of its containers. Pure.
+//! Applies the Dockerfile instructions of `docker import -c` and `commit -c` to an image's
+//! container defaults. No I/O.
 
 use crate::{
     config::{ContainerDefaults, Empty, Healthcheck},
     error::{Error, Result},
 };
 
-/// What a command line without brackets is run by.
+/// The shell that runs commands written in shell form.
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
-/// Ports in one EXPOSE range: all there are.
+/// The highest port number in an EXPOSE range.
 const PORTS_MAX: u32 = 65_535;
 
-/// Applies all lines, in their order. Another entry point has no use for the
-/// command that was there before.
+/// Applies all lines in order. Setting a new entrypoint discards the inherited command.
 pub(crate) fn apply_all(lines: &[String], config: &mut ContainerDefaults) -> Result<()> {
     let (command, entrypoint) = (config.cmd.take(), config.entrypoint.take());
     for line in lines {
@@ -94,7 +93,7 @@ fn command(text: &str) -> Vec<String> {
     })
 }
 
-/// Splits at white space outside quotes; quotes and backslashes are undone.
+/// Splits at white space outside quotes, and removes quotes and backslash escapes.
 fn words(text: &str) -> Result<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -123,7 +122,7 @@ fn words(text: &str) -> Result<Vec<String>> {
     Ok(words)
 }
 
-/// `K=V …`, or the old `K V` where the first word has no `=`.
+/// Parses `K=V …`, or the legacy form `K V` if the first word has no `=`.
 fn pairs(word: &str, rest: &str) -> Result<Vec<(String, String)>> {
     let first = rest.split_whitespace().next().unwrap_or_default();
     if !first.contains('=') {
@@ -147,7 +146,7 @@ fn pairs(word: &str, rest: &str) -> Result<Vec<(String, String)>> {
     Ok(pairs)
 }
 
-/// `80`, `80/udp`, `8000-8010/tcp`.
+/// Adds exposed ports written as `80`, `80/udp` or `8000-8010/tcp`.
 fn expose(item: &str, config: &mut ContainerDefaults) -> Result<()> {
     let wrong = || Error::invalid(format!("Invalid containerPort: {item}"));
     let (ports, protocol) = item.split_once('/').unwrap_or((item, "tcp"));
@@ -167,7 +166,7 @@ fn expose(item: &str, config: &mut ContainerDefaults) -> Result<()> {
     Ok(())
 }
 
-/// A relative folder continues the one before.
+/// Resolves `path` against the previous working directory and normalizes it.
 fn working_dir(before: &str, path: &str) -> String {
     let joined = if path.starts_with('/') {
         path.to_owned()
@@ -224,7 +223,7 @@ fn healthcheck(text: &str) -> Result<Healthcheck> {
     Ok(check)
 }
 
-/// Go's durations (`1m30s`, `500ms`) in nanoseconds.
+/// Parses a Go duration (`1m30s`, `500ms`) into nanoseconds.
 fn duration(text: &str) -> Result<i64> {
     let wrong = || Error::invalid(format!("time: invalid duration {text:?}"));
     let mut total = 0_f64;
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_mean_what_they_mean_in_a_dockerfile() {
+    fn applies_instructions_with_dockerfile_semantics() {
         let config = applied(&[
             "CMD echo hi",
             r#"ENTRYPOINT ["/bin/a", "b c"]"#,
@@ -309,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn another_entry_point_takes_the_command_away() {
+    fn new_entrypoint_clears_the_inherited_command() {
         let words = |config: &ContainerDefaults| {
             [&config.entrypoint, &config.cmd].map(|argv| argv.clone().unwrap_or_default().concat())
         };
@@ -331,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_lines_are_refused() {
+    fn rejects_invalid_instructions() {
         for (line, part) in [
             ("RUN x", "RUN is not a valid change command"),
             ("CMD", "requires at least one argument"),

@@ -18,24 +18,24 @@ use std::{
     rc::Rc,
 };
 
-/// Window of a zstd frame, in bytes: all of it is kept in memory. Image tools
-/// use 8 MiB; containerd's reader takes no more than this either.
+/// Maximum zstd window size in bytes. The entire window is kept in memory. Image tools use 8 MiB,
+/// and containerd accepts no more than this limit either.
 const ZSTD_WINDOW_BYTES_MAX: u64 = 64 << 20;
 /// Memory of the xz decoder, in KiB: enough for the dictionary of `xz -9`.
 const XZ_MEMORY_KIB_MAX: u32 = 66 << 10;
-/// Bytes needed to know a format.
+/// Number of leading bytes needed to detect the format.
 pub(crate) const MAGIC_BYTES: usize = 10;
 
-/// The bytes of a stream that may be plain, or gzip, zstd, xz or bzip2, with
-/// the bounds that hold for images' layers.
+/// Returns a decompressing reader for a plain, gzip, zstd, xz or bzip2 stream, with the same limits
+/// as for image layers.
 ///
 /// # Errors
-/// When the first bytes cannot be read, or are of a format that is not read.
+/// Fails if the first bytes cannot be read or indicate an unsupported format.
 pub fn plain<R: Read>(from: R) -> io::Result<impl Read> {
     Decoder::of_archive(from, Limits::default())
 }
 
-/// Compression formats that only an archive as a whole may have.
+/// Compression formats allowed for an archive, but not for a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outer {
     Xz,
@@ -70,7 +70,7 @@ pub(crate) fn name_of(head: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Refuses the formats that people mistake for a tar archive, by name.
+/// Rejects formats that users mistake for a tar archive, with an error that names the format.
 pub(crate) fn refuse_foreign(head: &[u8]) -> io::Result<()> {
     let why = match head {
         [b'P', b'K', 3, 4, ..] => "this is a zip file, not a tar archive: unzip it first",
@@ -87,7 +87,7 @@ pub(crate) fn refuse_foreign(head: &[u8]) -> io::Result<()> {
     Err(invalid(why.to_owned()))
 }
 
-/// Reads the bytes that tell a stream's format.
+/// Reads the leading bytes that identify a stream's format.
 pub(crate) fn read_head(from: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::with_capacity(MAGIC_BYTES);
     from.take(MAGIC_BYTES as u64).read_to_end(&mut head)?;
@@ -109,7 +109,7 @@ pub(crate) fn as_layer<'a>(
     })
 }
 
-/// How a stream is packed.
+/// The compression format of a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Compression {
     Plain,
@@ -138,7 +138,7 @@ impl Compression {
 
 type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, Counted<R>>>;
 
-/// The uncompressed bytes of a stream.
+/// A reader that decompresses a stream.
 pub(crate) struct Decoder<R: Read> {
     inner: Inner<R>,
     read: Rc<Cell<u64>>,
@@ -160,7 +160,7 @@ impl<R: Read> Decoder<R> {
         Self::open(from, limits, false)
     }
 
-    /// Decodes an archive that a user brings.
+    /// Decodes a user-supplied archive, which may also be xz or bzip2.
     pub(crate) fn of_archive(from: R, limits: Limits) -> io::Result<Self> {
         Self::open(from, limits, true)
     }
@@ -199,8 +199,8 @@ impl<R: Read> Decoder<R> {
         })
     }
 
-    /// Compressed bytes read so far; may be asked while the decoder is
-    /// borrowed elsewhere.
+    /// Returns a shared counter of the compressed bytes read. It can be read while the decoder is
+    /// borrowed.
     pub(crate) fn read_count(&self) -> Rc<Cell<u64>> {
         Rc::clone(&self.read)
     }
@@ -247,8 +247,8 @@ impl<R: Read> Read for Counted<R> {
     }
 }
 
-/// All frames of a zstd stream one after the other, skippable ones skipped;
-/// the decoder below knows one frame only.
+/// Decodes all frames of a zstd stream in sequence, ignoring skippable frames. The underlying
+/// decoder handles only one frame.
 struct ZstdFrames<R> {
     frame: FrameDecoder,
     from: R,
@@ -266,7 +266,7 @@ impl<R: BufRead> ZstdFrames<R> {
         }
     }
 
-    /// Enters the next frame; false at the end of the stream.
+    /// Starts the next frame. Returns false at the end of the stream.
     fn enter(&mut self) -> io::Result<bool> {
         while !self.from.fill_buf()?.is_empty() {
             match self.frame.reset(&mut self.from) {
@@ -287,7 +287,7 @@ impl<R: BufRead> ZstdFrames<R> {
         Ok(false)
     }
 
-    /// The decoder's error, or the end of its input where that was the cause.
+    /// Converts a decoder error to an I/O error: `UnexpectedEof` if the input has ended.
     fn broken(&mut self, e: &FrameDecoderError) -> io::Error {
         match self.from.fill_buf() {
             Ok([]) => io::ErrorKind::UnexpectedEof.into(),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn every_format_gives_its_bytes_back() {
+    fn decodes_plain_gzip_and_zstd_streams() {
         let text = b"hello ".repeat(50_000);
         let skippable = [&[0x50, 0x2a, 0x4d, 0x18, 3, 0, 0, 0, 1, 2, 3][..]].concat();
         let zstd = compress_to_vec(&text[..], CompressionLevel::Fastest);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_and_foreign_streams_are_named() {
+    fn reports_truncated_streams_and_unsupported_formats() {
         let text: Vec<u8> = (0..100_000_u32)
             .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
             .collect();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_stops_at_its_bound() {
+    fn stops_a_decompression_bomb_at_the_limit() {
         let limits = Limits {
             expansion_free_bytes: 1 << 20,
             expansion_max: 100,

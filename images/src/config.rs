@@ -1,6 +1,6 @@
-//! The image config document: what an image says about its processes and its
-//! layers. Reads what Docker, BuildKit, umoci and hand-made tools write
-//! (absent, null and string-for-list fields), writes what Docker writes.
+//! The image config, which describes an image's process defaults and layers. Parsing accepts the
+//! output of Docker, BuildKit, umoci and custom tools (missing fields, nulls, a string instead of a
+//! list). Serialization matches Docker's.
 
 use crate::{
     digest::Digest,
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {}
 
-/// How a container of this image is probed. Durations in nanoseconds.
+/// An image's health check. Durations are in nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Healthcheck {
@@ -37,7 +37,7 @@ pub struct Healthcheck {
     pub retries: i64,
 }
 
-/// What the image asks of a container (`config` of the document).
+/// The image's defaults for its containers (the document's `config` field).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerDefaults {
@@ -109,7 +109,7 @@ pub struct ContainerDefaults {
     pub shell: Option<Vec<String>>,
 }
 
-/// The layers, bottom first, by the digest of their uncompressed tar.
+/// The layers, bottom first, as diff IDs (digests of the uncompressed tars).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootFs {
@@ -119,7 +119,7 @@ pub struct RootFs {
     pub diff_ids: Vec<Digest>,
 }
 
-/// One step of how the image was made.
+/// One entry of the image's build history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HistoryStep {
@@ -140,7 +140,7 @@ pub struct HistoryStep {
         deserialize_with = "null_as_default"
     )]
     pub comment: String,
-    /// It made no layer.
+    /// True if the step created no layer.
     #[serde(
         skip_serializing_if = "std::ops::Not::not",
         deserialize_with = "null_as_default"
@@ -148,7 +148,7 @@ pub struct HistoryStep {
     pub empty_layer: bool,
 }
 
-/// The whole document.
+/// A complete image config.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageConfig {
@@ -177,14 +177,14 @@ pub struct ImageConfig {
         deserialize_with = "null_as_default"
     )]
     pub comment: String,
-    /// Id of the image that a commit's lies on. OCI has no word for it; this is
-    /// that of old Dockers.
+    /// ID of the base image of a committed image. OCI has no such field; the name is from old
+    /// Docker versions.
     #[serde(
         skip_serializing_if = "String::is_empty",
         deserialize_with = "null_as_default"
     )]
     pub parent: String,
-    /// Version of the Docker that made it, as old ones wrote.
+    /// Version of Docker that built the image. Written by old Docker versions.
     #[serde(
         skip_serializing_if = "String::is_empty",
         deserialize_with = "null_as_default"
@@ -205,13 +205,13 @@ pub struct ImageConfig {
 }
 
 impl ImageConfig {
-    /// From the document's bytes.
+    /// Parses an image config from JSON.
     pub fn parse(bytes: &[u8]) -> Result<Self> {
         serde_json::from_slice(bytes)
             .map_err(|e| Error::invalid(format!("image config is not valid JSON for one: {e}")))
     }
 
-    /// What the image says it runs on, normalised.
+    /// Returns the normalised platform that the config declares.
     #[must_use]
     pub fn platform(&self) -> Platform {
         Platform {
@@ -222,9 +222,9 @@ impl ImageConfig {
         .normalised()
     }
 
-    /// The platform of an image that `link` lists.
+    /// Returns the platform of an image that an index lists as `link`.
     ///
-    /// It believes the index, because the config of a cross-built image often names the
+    /// The index takes precedence, because the config of a cross-built image often names the
     /// builder's platform. The config may add a variant that the index lacks.
     pub(crate) fn platform_under(&self, link: &Descriptor) -> Platform {
         let own = self.platform();
@@ -241,7 +241,7 @@ impl ImageConfig {
     }
 }
 
-/// `null` where a value should be is the value's default.
+/// Deserializes `null` as the type's default value.
 pub(crate) fn null_as_default<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sloppy_documents_are_read() {
+    fn parses_configs_with_null_missing_or_mistyped_fields() {
         let config = ImageConfig::parse(
             br#"{"architecture":"arm","variant":null,"os":"linux","config":{"Cmd":null,"Entrypoint":"/x",
             "Env":null,"ExposedPorts":{"80/tcp":{}},"Volumes":null,"Healthcheck":{"Test":["CMD","x"],"Interval":5}},

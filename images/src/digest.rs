@@ -1,6 +1,5 @@
-//! SHA-256 digests in OCI's notation, and readers and writers that compute
-//! them while bytes pass. A `Digest` is always well formed: it was parsed or
-//! computed, so its text is safe as a file name.
+//! SHA-256 digests in OCI notation, and streaming hash computation. A `Digest` is always well
+//! formed because it was either parsed or computed, so its text is safe to use as a file name.
 
 use crate::error::{Error, Result};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -15,7 +14,7 @@ use std::{
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// The digest of some bytes in memory.
+    /// Computes the digest of `bytes`.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         let mut hasher = Hasher::new();
@@ -23,13 +22,13 @@ impl Digest {
         hasher.finish()
     }
 
-    /// The 64 hex digits without the algorithm.
+    /// Returns the 64 hex digits without the algorithm prefix.
     #[must_use]
     pub fn hex(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The first 12 hex digits: Docker's short id.
+    /// Returns the first 12 hex digits, which is Docker's short ID.
     #[must_use]
     pub fn short(&self) -> String {
         self.0
@@ -39,14 +38,13 @@ impl Digest {
             .collect()
     }
 
-    /// Its first eight bytes: enough to know it among those of one fleet.
+    /// Returns the first eight bytes, which are enough to identify a digest within one cluster.
     #[must_use]
     pub fn start(&self) -> u64 {
         let first = self.0.first_chunk();
         first.map_or(0, |first| u64::from_be_bytes(*first))
     }
 
-    /// The digest's 32 bytes.
     pub(crate) fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -55,7 +53,7 @@ impl Digest {
         Self(bytes)
     }
 
-    /// From 64 hex digits without the algorithm.
+    /// Parses 64 hex digits without the algorithm prefix.
     pub fn from_hex(hex: &str) -> Result<Self> {
         let wrong = || Error::invalid(format!("invalid checksum digest format: {hex:?}"));
         let digits = hex.as_bytes();
@@ -116,7 +114,7 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// A running SHA-256.
+/// An incremental SHA-256 hasher.
 #[derive(Clone)]
 pub(crate) struct Hasher(ring::digest::Context);
 
@@ -152,7 +150,7 @@ impl<R: Read> HashingReader<R> {
         }
     }
 
-    /// Digest and number of the bytes read so far.
+    /// Returns the digest and the number of the bytes read so far.
     pub(crate) fn finish(self) -> (Digest, u64) {
         (self.hasher.finish(), self.count)
     }
@@ -174,7 +172,7 @@ mod tests {
     const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn text_and_bytes_agree() {
+    fn parses_formats_and_computes_digests() {
         let digest: Digest = EMPTY.parse().unwrap();
         assert_eq!(digest, Digest::of(b""));
         assert_eq!(digest.to_string(), EMPTY);
@@ -185,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_a_path_is_refused() {
+    fn rejects_malformed_digests_and_path_traversal() {
         for bad in [
             "",
             "sha256:",

@@ -1,39 +1,36 @@
-//! The library's one error: which kind of answer it is to the caller, and a
-//! message that names the input, the place and the reason. Where Docker has
-//! a wording for a refusal, the message is Docker's.
+//! The crate's error type: a kind that the caller can act on, and a message that names the input,
+//! the location and the reason. Where Docker has a message for the same error, its text is used.
 
 use std::{fmt, io};
 
-/// What went wrong, in the terms a caller acts on.
+/// The category of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The input is wrong: a name, an archive, a change line. Nothing was stored.
+    /// A name, archive or change instruction is invalid. Nothing was stored.
     Invalid,
     /// No such image, tag or blob. Nothing was changed.
     NotFound,
     /// The image is in use or has other names. Nothing was changed.
     Conflict,
-    /// A registry does not take the login, or wants one. Nothing was changed.
+    /// A registry requires credentials or rejected them. Nothing was changed.
     Unauthorized,
-    /// The disk, the store itself or a registry failed. What was stored before
-    /// is whole.
+    /// The disk, the store or a registry failed. Previously stored data is intact.
     Internal,
 }
 
 /// A failure of the image library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// What the caller may do about it.
     pub kind: Kind,
-    /// For a person; lower case, no full stop.
+    /// Human-readable text in lower case, without a full stop.
     pub message: String,
 }
 
-/// What every fallible function of this library gives.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// The input is wrong.
+    /// Creates an error for invalid input.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Invalid,
@@ -41,7 +38,7 @@ impl Error {
         }
     }
 
-    /// There is no such thing here.
+    /// Creates an error for a missing image, tag or blob.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self {
             kind: Kind::NotFound,
@@ -49,7 +46,7 @@ impl Error {
         }
     }
 
-    /// The state of the image does not allow it.
+    /// Creates an error for an operation that the image's state does not allow.
     pub fn conflict(message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Conflict,
@@ -57,7 +54,7 @@ impl Error {
         }
     }
 
-    /// A registry wants another login, or one at all.
+    /// Creates an error for missing or rejected registry credentials.
     pub fn unauthorized(message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Unauthorized,
@@ -65,7 +62,7 @@ impl Error {
         }
     }
 
-    /// Whether the disk had no room.
+    /// Returns true if the disk was full.
     pub(crate) fn is_full(&self) -> bool {
         self.kind == Kind::Internal
             && self
@@ -74,7 +71,7 @@ impl Error {
                 .contains("no space left on device")
     }
 
-    /// The disk or the store failed.
+    /// Creates an error for a failure of the disk or the store.
     pub fn internal(message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Internal,
@@ -82,7 +79,7 @@ impl Error {
         }
     }
 
-    /// The same failure with where it happened in front.
+    /// Prefixes the message with the context in which the error occurred.
     #[must_use]
     pub fn within(mut self, place: impl fmt::Display) -> Self {
         self.message = format!("{place}: {}", self.message);
@@ -100,7 +97,7 @@ impl std::error::Error for Error {}
 
 impl From<io::Error> for Error {
     fn from(e: io::Error) -> Self {
-        // Bytes that end early or do not decode are the sender's fault.
+        // Truncated or undecodable data counts as invalid input.
         let kind = match e.kind() {
             io::ErrorKind::UnexpectedEof
             | io::ErrorKind::InvalidData
@@ -120,7 +117,7 @@ impl From<rustix::io::Errno> for Error {
     }
 }
 
-/// An I/O error in Docker's words: no `(os error 28)` tail, lower case.
+/// Formats an I/O error as Docker does: in lower case, without the `(os error 28)` suffix.
 fn words(e: &io::Error) -> String {
     if e.kind() == io::ErrorKind::UnexpectedEof {
         return "unexpected EOF".into();

@@ -1,24 +1,24 @@
-//! Container images, with or without a registry: archives go in, layer folders that
-//! overlayfs can stack come out, and the same bytes go out again.
+//! Container image storage, with or without a registry. Loads archives, unpacks their layers
+//! into directories for overlayfs, and exports the same bytes again.
 //!
-//! | module | owns |
+//! | module | responsibility |
 //! |---|---|
-//! | `reference`, `digest`, `platform`, `config`, `manifest` | names and documents; pure |
-//! | `changes` | the `-c` lines of an import or commit; pure |
-//! | `compression`, `limits` | how bytes come in, and how many at most |
-//! | `unpack/` | one layer's tar becomes one folder; the tar is hostile |
-//! | `archive/` | load, save, import and commit: whole archives in and out |
-//! | `bundle/` | a stack and its images in one file: made, read, taken in |
-//! | `parts/` | images that come from elsewhere, each layer in checked parts |
-//! | `registry/` | images from registries and to them; the only network here |
-//! | `store/` | what is kept: blobs, layers, the table of images and tags, and what may go |
+//! | `reference`, `digest`, `platform`, `config`, `manifest` | names and documents; no I/O |
+//! | `changes` | the `-c` instructions of an import or commit; no I/O |
+//! | `compression`, `limits` | decompression and input size limits |
+//! | `unpack/` | extracts an untrusted layer tar into a directory |
+//! | `archive/` | load, save, import and commit |
+//! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
+//! | `parts/` | transfers images between nodes, each layer in verified segments |
+//! | `registry/` | pull and push; the only module that uses the network |
+//! | `store/` | blobs, layers, the table of images and tags, and garbage collection |
 //!
-//! Invariants: a blob's bytes have the digest that is its name; a tag in the
-//! table leads to an image that is whole and durable; nothing that a tag, a
-//! running load or a caller's in-use set needs is removed.
+//! Invariants: a blob's content matches the digest that names it. Every tag in the table
+//! refers to a complete image that is synced to disk. Nothing is removed while a tag, a
+//! running load or the caller's in-use set needs it.
 //!
-//! What it does not know: tasks, containers, nodes, clusters, their API. All calls
-//! block; callers with an executor put them on a blocking pool.
+//! The crate is independent of tasks, containers, clusters and the API. All calls block, so
+//! async callers must run them on a blocking thread pool.
 
 mod archive;
 pub mod bundle;

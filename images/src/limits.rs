@@ -1,21 +1,21 @@
-//! How much one archive may make this node do. Defaults are far above real
-//! images and far below what fills a board or its memory; tests lower them.
+//! Resource limits for processing one archive. The defaults are far above the needs of real images
+//! and far below what would exhaust a node's disk or memory. Tests lower them.
 
-/// Bounds on one load; reached, the load fails and nothing of it stays.
+/// Limits for one load. Exceeding one fails the load and discards its data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// Entries in one layer's tar. Large Debian and Node images have 200,000.
     pub(crate) layer_entries_max: u64,
-    /// Bytes of files one layer may unpack to.
+    /// Total bytes of file data that one layer may unpack to.
     pub(crate) layer_bytes_max: u64,
-    /// Bytes out for one byte in, once `expansion_free_bytes` are exceeded.
-    /// Real layers stay under 20; a gzip bomb is 1,000, zstd's far more.
+    /// Maximum decompression ratio, enforced once the output exceeds `expansion_free_bytes`. Real
+    /// layers stay under 20. A gzip bomb reaches 1,000, and a zstd bomb far more.
     pub(crate) expansion_max: u64,
-    /// Bytes any stream may decompress to, whatever its ratio: small layers
-    /// of zeros (a pre-allocated database) are honest. The holes
-    /// of all its sparse files have no more.
+    /// Bytes that any stream may decompress to regardless of its ratio, because small layers of
+    /// zeros (such as a preallocated database) are legitimate. Also limits the total size of the
+    /// holes in its sparse files.
     pub(crate) expansion_free_bytes: u64,
-    /// Entries of the outer archive: a few for each layer.
+    /// Entries in the outer archive. Real ones have a few per layer.
     pub(crate) archive_entries_max: u64,
     /// Bytes of the outer archive, uncompressed.
     pub(crate) archive_bytes_max: u64,
@@ -34,20 +34,20 @@ impl Default for Limits {
     }
 }
 
-/// Bytes of tar headers before one entry: long names, PAX records. Go's
-/// limit for one such record is 1 MiB; an entry may have three.
+/// Maximum bytes of tar headers (long names, PAX records) before one entry. Go limits each such
+/// record to 1 MiB, and an entry may have three.
 pub(crate) const HEADER_BYTES_MAX: u64 = 4 << 20;
 
-/// Path components of one entry. Overlay, `rm -r` and we walk a tree with one
-/// descriptor a level, and a process often has 1,024 of them.
+/// Maximum number of path components of an entry. overlayfs, `rm -r` and this crate use one file
+/// descriptor per level to walk a tree, and a process is often limited to 1,024.
 pub(crate) const DEPTH_MAX: usize = 256;
 
-/// Bytes of one entry's name: the kernel's PATH_MAX.
+/// Maximum length of an entry's name in bytes (the kernel's PATH_MAX).
 pub(crate) const NAME_BYTES_MAX: usize = 4096;
 
-/// Bytes of folder names kept until the end of a layer to set their times
-/// then; folders beyond keep the time of unpacking.
+/// Maximum bytes of directory names buffered so that their timestamps can be set at the end of a
+/// layer. Further directories keep the time of unpacking.
 pub(crate) const DEFERRED_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes copied at a time: large enough for flash, small for a board.
+/// Copy buffer size: large enough for flash storage, small enough for a node with little memory.
 pub(crate) const COPY_BYTES: usize = 128 << 10;

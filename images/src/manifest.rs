@@ -1,6 +1,6 @@
-//! Manifests and indexes, OCI's and Docker's schema 2, read by their content:
-//! several tools leave `mediaType` out, indexes nest, and BuildKit puts
-//! attestations for `unknown/unknown` beside the images. Pure.
+//! Parses OCI and Docker schema 2 manifests and indexes. No I/O. The type is detected from the
+//! content, because several tools omit `mediaType`. Indexes may nest, and BuildKit lists
+//! attestations as `unknown/unknown` beside the images.
 
 use crate::{
     config::null_as_default,
@@ -18,7 +18,7 @@ pub(crate) const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 pub(crate) const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 pub(crate) const OCI_LAYER_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 
-/// How the media types begin of what only skep knows.
+/// Prefix of skep's own media types.
 const OWN_TYPES: &str = "application/vnd.skep.";
 
 /// The annotation under which containerd and Docker keep the full name.
@@ -26,14 +26,15 @@ pub(crate) const NAME_ANNOTATION: &str = "io.containerd.image.name";
 /// OCI's annotation for a name or only a tag.
 pub(crate) const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
-/// Docker's own limit on layers; overlayfs takes 500, mount options fewer.
+/// Docker's limit on the number of layers. overlayfs allows 500, but fewer fit in the mount
+/// options.
 pub(crate) const LAYERS_MAX: usize = 127;
-/// Descriptors in one index; real ones hold two a platform.
+/// Maximum number of descriptors in an index. Real ones have two per platform.
 pub(crate) const INDEX_ENTRIES_MAX: usize = 1024;
-/// Bytes of one JSON document; a registry's limit is 4 MiB.
+/// Maximum size of a JSON document. Registries allow 4 MiB.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 
-/// A typed, sized, digested link to a blob.
+/// An OCI descriptor: a blob's media type, digest and size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
@@ -44,7 +45,7 @@ pub struct Descriptor {
     )]
     pub media_type: String,
     pub digest: Digest,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
@@ -67,12 +68,12 @@ impl Descriptor {
         }
     }
 
-    /// Not an attestation, and not what a bundle has beside its images.
+    /// Returns false for attestations and for a bundle's stack file and secrets.
     pub(crate) fn is_image(&self) -> bool {
         !self.is_attestation() && !self.media_type.starts_with(OWN_TYPES)
     }
 
-    /// BuildKit's provenance and the like: listed beside images, not images.
+    /// Returns true for an attestation, such as BuildKit's provenance.
     pub(crate) fn is_attestation(&self) -> bool {
         let unknown = |p: &Platform| p.os == "unknown" && p.architecture == "unknown";
         self.platform.as_ref().is_some_and(unknown)
@@ -83,7 +84,7 @@ impl Descriptor {
     }
 }
 
-/// One image for one platform.
+/// An image manifest, which describes one image for one platform.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Manifest {
@@ -100,7 +101,7 @@ pub(crate) struct Manifest {
     pub(crate) layers: Vec<Descriptor>,
 }
 
-/// Several images, or further indexes.
+/// An image index, which lists manifests or further indexes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Index {
@@ -116,7 +117,7 @@ pub(crate) struct Index {
     pub(crate) manifests: Vec<Descriptor>,
 }
 
-/// What a blob that should describe an image turned out to be.
+/// A parsed manifest or index.
 #[derive(Clone, Debug)]
 pub(crate) enum Document {
     Manifest(Manifest),
@@ -124,7 +125,8 @@ pub(crate) enum Document {
 }
 
 impl Document {
-    /// Told apart by what is in it, as the media type may be absent or wrong.
+    /// Parses a manifest or index. Detects the type from its fields, because the media type may be
+    /// missing or wrong.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct Shape {
@@ -136,7 +138,7 @@ impl Document {
         let wrong = |e: serde_json::Error| Error::invalid(format!("not a manifest: {e}"));
         let shape: Shape = serde_json::from_slice(bytes).map_err(wrong)?;
         match shape {
-            // Both at once is how one document is made to mean two images.
+            // A document with both fields could be interpreted as two different images.
             Shape {
                 manifests: Some(_),
                 config: Some(_),
@@ -195,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_known_by_their_content() {
+    fn detects_manifests_and_indexes_by_content() {
         let digest = Digest::of(b"x");
         let manifest = format!(
             r#"{{"schemaVersion":2,"config":{{"digest":"{digest}","size":1}},"layers":null}}"#
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_documents_say_what_is_wrong() {
+    fn invalid_documents_give_specific_errors() {
         for (bytes, part) in [
             ("", "EOF"),
             ("{}", "neither"),

@@ -1,6 +1,6 @@
-//! A bundle comes into the store as it streams by: read once, nothing kept but
-//! what it brings, and all that came of its layers is there for the next try
-//! when the stream breaks off. Images appear at the end, all or none.
+//! Streams a bundle into the store in one pass, without keeping a copy of the bundle. If the stream
+//! is interrupted, the layer data received so far is kept for the next attempt. The images are
+//! committed atomically at the end.
 
 use super::{
     PublicKey, SECRETS_TYPE, STACK_TYPE,
@@ -23,39 +23,40 @@ use std::{
     sync::Arc,
 };
 
-/// What is done with a layer at the moment.
+/// The phase that a progress report belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It comes in; the digest is the packed layer's, or of a difference the unpacked one's.
+    /// Receiving the layer from the bundle. Progress carries the blob digest, or the diff ID for a
+    /// delta.
     Receive,
-    /// It comes from elsewhere, as the bundle leaves it out; the packed one's.
+    /// Fetching a layer that the bundle omits from another node. Progress carries the blob digest.
     Fetch,
-    /// It becomes a folder; the digest is the unpacked layer's.
+    /// Unpacking the layer into a directory. Progress carries the diff ID.
     Unpack,
 }
 
-/// Brings a layer from elsewhere into the store, and tells how far it is. Its bytes
-/// are what the bundle says; `None`: it does not, as an older skep made it.
+/// Callback that fetches a layer from another node into the store and reports progress. It gets the
+/// size in bytes according to the bundle, or `None` if the bundle has none, as with those from
+/// older skep versions.
 pub type Bring<'a> =
     dyn FnMut(Digest, Option<u64>, &mut dyn FnMut(LoadProgress)) -> Result<()> + 'a;
 
-/// What a bundle brought.
+/// The result of receiving a bundle.
 #[derive(Clone, Debug)]
 pub struct Received {
-    /// Digest of its `index.json`, which stands for the whole bundle.
+    /// Digest of the bundle's `index.json`, which identifies the bundle.
     pub bundle: Digest,
-    /// Its images under their names.
+    /// The loaded images, with their names.
     pub images: Vec<Loaded>,
-    /// Of its images, by what their names point to, those that nobody had brought
-    /// before.
+    /// Target digests of the images that had not been loaded before.
     pub new_images: Vec<Digest>,
-    /// Bytes of layers that came and were not here.
+    /// Bytes received of layers that were not already in the store.
     pub new_bytes: u64,
 }
 
 impl Store {
-    /// Takes in a bundle's images. With `keys`, only if one of them signed it.
-    /// Layers that it leaves out must be here, or `bring` has to get them.
+    /// Loads a bundle's images. If `keys` is not empty, one of them must have signed the bundle.
+    /// Layers that the bundle omits must be in the store or be fetched by `bring`.
     pub fn receive(
         &self,
         from: impl Read,
@@ -80,34 +81,33 @@ impl Store {
         };
         let read = arrival.read(from, bring, progress);
         if read.is_err() && !ended.get() && !arrival.goes_on {
-            // It was refused, not cut off: nothing of it is wanted again.
+            // The bundle was rejected, not interrupted, so keep nothing for a retry.
             arrival.forget()?;
         }
         read?;
         let finished = arrival.finish(progress);
-        // Done or refused: there is no other try.
+        // No retry follows, whether this succeeded or failed.
         arrival.forget()?;
-        // Else each bundle that was given up would leave a part of a layer.
+        // Otherwise each abandoned bundle would leave a partial layer behind.
         self.inner.drop_arrivals();
         finished
     }
 
-    /// Which of these blobs are not here.
+    /// Returns those of `blobs` that are not in the store.
     #[must_use]
     pub fn missing(&self, blobs: &[Digest]) -> Vec<Digest> {
         let is_here = |blob: &&Digest| self.inner.blobs.size(blob).is_none();
         blobs.iter().filter(is_here).copied().collect()
     }
 
-    /// Bytes that are here of a blob that was cut off: the next try may leave
-    /// them out.
+    /// Returns the bytes already stored of a partly received blob. A retry may skip them.
     #[must_use]
     pub fn begun(&self, blob: &Digest) -> u64 {
         self.inner.arrivals.begun(blob)
     }
 
-    /// Bytes of a layer of which only what was packed in it came here: others may have
-    /// the former.
+    /// Returns a layer's compressed size in bytes if this node has only its uncompressed content.
+    /// Other nodes may have the compressed blob.
     #[must_use]
     pub fn packed_elsewhere(&self, layer: &Digest) -> Option<u64> {
         match self.inner.blobs.size(layer) {
@@ -116,9 +116,9 @@ impl Store {
         }
     }
 
-    /// A blob's bytes, and how many.
+    /// Returns a reader for a blob, and its size in bytes.
     pub fn blob(&self, blob: &Digest) -> Result<(impl Read + Send + use<>, u64)> {
-        // Else it could go while a slow reader takes its time.
+        // The lease protects the blob from GC, however slowly the caller reads.
         let mut lease = Lease::new(&self.inner);
         lease.pin(*blob);
         let size = self.inner.blobs.size(blob);
@@ -134,7 +134,7 @@ impl Store {
     }
 }
 
-/// A blob that stays while it is read.
+/// A blob reader that holds a lease on the blob.
 struct Leased {
     blob: Blob,
     _lease: Lease,
@@ -152,8 +152,9 @@ struct Arrival<'a> {
     reading: Reading,
     contents: Contents,
     new_bytes: u64,
-    /// Another try may do better, and needs what came: the rest of a cut layer may
-    /// not fit what is here, and who has what is left out may be in reach then.
+    /// Keep the received layers on failure, because a retry may succeed. Set while resuming a
+    /// layer, whose remainder may not match the stored part, and while fetching an omitted layer
+    /// from a node that may be unreachable.
     goes_on: bool,
 }
 
@@ -187,7 +188,7 @@ impl Arrival<'_> {
                     Ok(())
                 }
                 Part::Layer(link, start) => self.layer(&link, Some(start), body, progress),
-                // Built of others only if it is not here.
+                // Apply the delta only if the layer is missing.
                 Part::Difference(layer, content) if self.has(layer) || self.has(content.digest) => {
                     Ok(())
                 }
@@ -205,14 +206,14 @@ impl Arrival<'_> {
         self.check_whole(bring, progress)
     }
 
-    /// Whether a blob is here; then it stays.
+    /// Pins a blob and returns true if it is in the store.
     fn has(&mut self, blob: Digest) -> bool {
         self.lease.pin(blob);
         self.inner.blobs.size(&blob).is_some()
     }
 
-    /// Keeps one layer, and remembers that it is here. It comes from its byte
-    /// `start` on; `None`: it is built here.
+    /// Stores one layer and records its arrival in the table. `body` starts at byte offset `start`,
+    /// which is `None` if the layer is rebuilt from a delta.
     fn layer(
         &mut self,
         link: &Descriptor,
@@ -222,7 +223,8 @@ impl Arrival<'_> {
     ) -> Result<()> {
         let (digest, total) = (link.digest, link.size);
         let mut current = start.unwrap_or_default();
-        // Else what came of it before could go to make room for the rest.
+        // This also pins the blob, or GC could evict the data received earlier to free space for
+        // the rest.
         let is_here = self.has(digest);
         if is_here && current > 0 {
             return Ok(());
@@ -259,19 +261,20 @@ impl Arrival<'_> {
             return Ok(());
         }
         self.new_bytes += total - start.unwrap_or_default();
-        // The table speaks only of what has reached the disk.
+        // The table must refer only to data that is synced to disk.
         self.inner.sync()?;
         self.inner.commit(|table, _| {
             table.arrived.insert(digest);
         })
     }
 
-    /// What cannot fit is refused early: `rest` bytes are to come of a layer that
-    /// has `whole` of them, and becomes a folder.
+    /// Fails early if the disk is too small for the current layer and those still missing. The
+    /// current layer has `whole` bytes, of which `rest` are yet to be received, and it also has to
+    /// be unpacked.
     fn check_room(&mut self, rest: u64, whole: u64) -> Result<()> {
         let mut later = 0_u64;
         for link in self.reading.left_out() {
-            // Else what is here already could go to make room for the rest.
+            // Pin the existing layers, or GC could evict them to free space for the rest.
             let content = self.reading.content(&link.digest);
             let ways = || content.iter().chain([&link.digest]);
             ways().for_each(|blob| self.lease.pin(*blob));
@@ -283,8 +286,8 @@ impl Arrival<'_> {
         self.inner.check_room(coming, packed)
     }
 
-    /// Every layer that its documents speak of came, or was here before, or comes
-    /// now from elsewhere.
+    /// Ensures that every layer in the manifests is in the store, and fetches the missing ones of
+    /// the base bundle from other nodes.
     fn check_whole(
         &mut self,
         bring: &mut Bring<'_>,
@@ -317,7 +320,8 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// The content of a layer that another bundle brought, here or elsewhere.
+    /// Opens the uncompressed content of a base bundle's layer, fetching it from another node if
+    /// necessary.
     fn base_layer(
         &mut self,
         content: Digest,
@@ -336,7 +340,8 @@ impl Arrival<'_> {
                 ))
             })?;
         }
-        // It has become no folder here: it is another platform's, or has just come.
+        // The layer has not been unpacked on this node: it is for another platform, or was just
+        // fetched.
         if !self.has(content) {
             let packed = self.inner.blobs.reader(&layer)?;
             self.inner.check_room(0, packed.size())?;
@@ -346,8 +351,8 @@ impl Arrival<'_> {
         self.inner.blobs.reader(&content)
     }
 
-    /// Has a layer come from elsewhere, or else its content: perhaps all others have
-    /// only that.
+    /// Fetches a layer from another node. Falls back to its uncompressed content, which may be all
+    /// that the other nodes have.
     fn fetch(
         &mut self,
         layer: Digest,
@@ -365,7 +370,8 @@ impl Arrival<'_> {
                 .ok_or(why)?;
         }
         self.goes_on = false;
-        // It was left as if for another try: this one clears it up.
+        // The fetch recorded the blob as kept for a retry. Adopt it, so that this lease cleans it
+        // up.
         self.lease.adopt_arrived();
         Ok(())
     }
@@ -382,7 +388,7 @@ impl Arrival<'_> {
         let new = new.filter(|link| !store.was_brought(&link.digest));
         let new_images = new.map(|link| link.digest).collect();
         let images = match index.manifests.iter().all(|link| is_stack(&link)) {
-            // A stack may need nothing that is not in the base.
+            // A stack may need no images beyond those of the base bundle.
             true => Vec::new(),
             false => archive::finish(self.inner, self.lease, &self.contents, &mut |at| {
                 progress(Step::Unpack, at);
@@ -396,14 +402,14 @@ impl Arrival<'_> {
         })
     }
 
-    /// Nothing waits for another try any more; the lease takes away what no
-    /// image came to need.
+    /// Clears the list of blobs kept for a retry. Dropping the lease then removes those that no
+    /// image references.
     fn forget(&self) -> Result<()> {
         self.inner.commit(|table, _| table.arrived.clear())
     }
 }
 
-/// Knows whether a stream came to its end, by itself or not.
+/// A reader that records whether the stream reached EOF or failed.
 struct Watched<R> {
     from: R,
     ended: Rc<Cell<bool>>,
@@ -419,7 +425,7 @@ impl<R: Read> Read for Watched<R> {
     }
 }
 
-/// Tells how many bytes passed.
+/// A reader that reports the number of bytes read to a callback.
 struct Told<'a> {
     from: &'a mut dyn Read,
     tell: &'a mut dyn FnMut(u64),

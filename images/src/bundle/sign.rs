@@ -1,5 +1,5 @@
-//! Signatures and keys in minisign's formats, so that its tools make and check
-//! them too: text files of a comment and base64, Ed25519 inside. Pure.
+//! Ed25519 keys and signatures in minisign's file formats (a comment line plus base64),
+//! interoperable with the minisign tools. No I/O.
 
 use crate::error::{Error, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -7,37 +7,38 @@ use blake2::{Blake2b512, Digest as _};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use std::{fmt, str::FromStr};
 
-/// Signs the bytes themselves.
+/// Algorithm ID of a signature over the raw data.
 const PLAIN: [u8; 2] = *b"Ed";
-/// Signs their BLAKE2b-512: what minisign writes unless told otherwise.
+/// Algorithm ID of a signature over the data's BLAKE2b-512 hash. This is minisign's default.
 const HASHED: [u8; 2] = *b"ED";
-/// Of the derivation of a key from a password: minisign's, which bound its memory, too.
+/// Maximum operations limit for deriving a key from a password. This is minisign's value, and it
+/// also bounds memory use.
 const OPERATIONS_MAX: u64 = 1 << 25;
 const TRUSTED: &str = "trusted comment: ";
 const UNTRUSTED: &str = "untrusted comment: ";
 
-/// Whose signatures are believed.
+/// A public key for verifying signatures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey {
     id: [u8; 8],
     key: [u8; 32],
 }
 
-/// Who signs.
+/// A secret key for signing bundles.
 pub struct SecretKey {
     id: [u8; 8],
     pair: Ed25519KeyPair,
 }
 
 impl PublicKey {
-    /// The number by which minisign tells keys apart.
+    /// Returns the minisign key ID.
     #[must_use]
     pub fn id(&self) -> String {
         id_text(&self.id)
     }
 }
 
-/// One line of base64, `RW…`, as minisign takes it on its command line.
+/// Formats the key as one line of base64 (`RW…`), as minisign accepts it on its command line.
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = [&PLAIN[..], &self.id, &self.key].concat();
@@ -48,7 +49,7 @@ impl fmt::Display for PublicKey {
 impl FromStr for PublicKey {
     type Err = Error;
 
-    /// The file's text, or its second line alone.
+    /// Parses a public key file, or just its second line.
     fn from_str(text: &str) -> Result<Self> {
         let wrong =
             || Error::invalid("not a minisign public key: it is a line that begins with RW");
@@ -64,16 +65,16 @@ impl FromStr for PublicKey {
 }
 
 impl SecretKey {
-    /// From the text of minisign's file of a secret key. `password` is asked for if
-    /// the key has one; opening it takes some seconds and a gigabyte of memory.
+    /// Parses a minisign secret key file. Calls `password` if the key is encrypted. Decryption
+    /// takes a few seconds and a gigabyte of memory.
     ///
     /// # Errors
-    /// The text is no such key or is damaged, or the password is not its.
+    /// Fails if the text is not a secret key, the key is corrupt, or the password is wrong.
     pub fn parse(text: &str, password: &mut dyn FnMut() -> Result<String>) -> Result<Self> {
         let wrong = || Error::invalid("not a minisign secret key");
         let mut bytes: [u8; 158] = decode(payload(text)).ok_or_else(wrong)?;
-        // Names of three algorithms, salt and two limits of the derivation; then the key
-        // and a checksum, which minisign writes only with a password.
+        // The header has three algorithm IDs, the salt and two KDF limits. Then come the key and a
+        // checksum, which minisign writes only for encrypted keys.
         let (head, key) = bytes.split_at_mut(54);
         let why = match &*head {
             [b'E', b'd', 0, 0, b'B', b'2', ..] => {
@@ -98,7 +99,7 @@ impl SecretKey {
         Ok(Self { id, pair })
     }
 
-    /// The half that others may know.
+    /// Returns the public key.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         let mut key = [0; 32];
@@ -106,8 +107,8 @@ impl SecretKey {
         PublicKey { id: self.id, key }
     }
 
-    /// The text of a `.minisig` file for some bytes. The comment is signed too;
-    /// it is one line.
+    /// Signs `bytes` and returns the contents of a `.minisig` file. `comment` must be one line and
+    /// is signed too.
     #[must_use]
     pub fn sign(&self, bytes: &[u8], comment: &str) -> String {
         let signature = self.pair.sign(&Blake2b512::digest(bytes));
@@ -122,7 +123,7 @@ impl SecretKey {
     }
 }
 
-/// A `.minisig` file's text, taken apart and not believed.
+/// A parsed but unverified `.minisig` file.
 #[derive(Clone, Debug)]
 pub(super) struct Signature {
     id: [u8; 8],
@@ -161,12 +162,12 @@ impl FromStr for Signature {
 }
 
 impl Signature {
-    /// Whose it says it is.
+    /// Returns the key ID that the signature claims.
     pub(super) fn id(&self) -> String {
         id_text(&self.id)
     }
 
-    /// Holds the signature of `bytes` against all keys that may have made it.
+    /// Verifies the signature of `bytes` with the key in `keys` that has the signature's key ID.
     pub(super) fn check(&self, bytes: &[u8], keys: &[PublicKey]) -> Result<()> {
         let Some(key) = keys.iter().find(|key| key.id == self.id) else {
             let known: Vec<String> = keys.iter().map(PublicKey::id).collect();
@@ -192,10 +193,10 @@ impl Signature {
     }
 }
 
-/// scrypt's costs (RFC 7914) for limits of operations and of bytes of memory, as
-/// libsodium chooses them; `None`: they are larger than minisign's ever are.
+/// Derives scrypt parameters (RFC 7914) from an operations limit and a memory limit in bytes, as
+/// libsodium does. Returns `None` if they exceed any that minisign uses.
 fn costs(limits: &[u8]) -> Option<scrypt::Params> {
-    /// Of 128 bytes, in each of scrypt's cells.
+    /// scrypt's block size `r`, in units of 128 bytes.
     const BLOCKS: u32 = 8;
     let (operations, memory) = limits.split_first_chunk()?;
     let operations = u64::from_le_bytes(*operations).max(1 << 15);
@@ -210,12 +211,12 @@ fn costs(limits: &[u8]) -> Option<scrypt::Params> {
     scrypt::Params::new(u8::try_from(cells).ok()?, BLOCKS, lanes, length).ok()
 }
 
-/// minisign writes it as one number, the last byte first.
+/// Formats a key ID as minisign does: a little-endian number in hex.
 fn id_text(id: &[u8; 8]) -> String {
     format!("{:016X}", u64::from_le_bytes(*id))
 }
 
-/// The line that follows the comment, or the only one.
+/// Returns the first line that is not an untrusted comment.
 fn payload(text: &str) -> &str {
     let mut lines = text.lines().filter(|line| !line.starts_with(UNTRUSTED));
     lines.next().unwrap_or_default()

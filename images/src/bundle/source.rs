@@ -1,6 +1,6 @@
-//! Where a bundle's images come from: archives and layouts on this machine, in
-//! any form that `load` reads too, or whatever else finds blobs by their digest.
-//! Files are read where they lie; nothing is unpacked or copied aside.
+//! Image sources for creating a bundle: local archives and OCI layouts in the formats that `load`
+//! reads, or any other [`Source`] of blobs by digest. Files are read in place, without unpacking or
+//! copying.
 
 use crate::{
     archive::{Saved, layer_type, name_of},
@@ -22,35 +22,35 @@ use std::{
     sync::Arc,
 };
 
-/// Links followed to find one file: old Docker chains none of them.
+/// Maximum number of links followed to find one file. Legacy Docker archives never chain links.
 const LINKS_MAX: usize = 8;
-/// Files of one archive: a few for each layer.
+/// Maximum number of files in an archive. Real ones have a few per layer.
 const FILES_MAX: usize = 20_000;
 
-/// Somebody who has images.
+/// A provider of images and their blobs.
 pub trait Source {
-    /// Where a name leads; `None`: this one does not have it.
+    /// Resolves a name to its manifest or index. Returns `None` if this source lacks the image.
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>>;
-    /// A blob's bytes; `None`: this one does not have it.
+    /// Opens a blob. Returns `None` if this source lacks it.
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>>;
-    /// Whether it has a layer as its manifest says it, and not only what was packed in
-    /// that.
+    /// Returns true if the source has the exact blob that the manifest lists, not just its
+    /// uncompressed content.
     fn has(&self, _layer: &Digest) -> Result<bool> {
         Ok(true)
     }
-    /// For messages.
+    /// Returns the source's name for error messages.
     fn name(&self) -> String;
 }
 
-/// An archive's file or a layout's folder.
+/// An archive file or an OCI layout directory.
 pub struct Archive {
     path: PathBuf,
     files: Files,
     /// Images by name.
     images: Vec<(Reference, Descriptor)>,
-    /// Blobs that have other names than a layout gives them.
+    /// Paths of the blobs that are not at their standard OCI layout path.
     elsewhere: BTreeMap<Digest, String>,
-    /// Manifests that an old archive does not have.
+    /// Manifests generated for a legacy archive, which has none.
     written: BTreeMap<Digest, Vec<u8>>,
 }
 
@@ -58,14 +58,15 @@ enum Files {
     Folder(PathBuf),
     Tar {
         file: Arc<File>,
-        /// Path → where its bytes begin, and how many.
+        /// Maps each path to the offset and length of its data, in bytes.
         places: BTreeMap<String, (u64, u64)>,
         links: BTreeMap<String, String>,
     },
 }
 
 impl Archive {
-    /// Reads what an archive has, but no layers that say their own digest.
+    /// Opens an archive and reads its image list. Layers are read only in legacy archives, to
+    /// compute their digests.
     pub fn open(path: &Path) -> Result<Self> {
         let within = |e: Error| e.within(path.display());
         let files = Files::open(path).map_err(within)?;
@@ -93,7 +94,7 @@ impl Archive {
             return Ok(());
         };
         let index = Index::parse(&text).map_err(|e| e.within("index.json"))?;
-        // A layout often names its images by a tag alone: of what, says its own name.
+        // A layout often names its images by tag only. Its file name then supplies the repository.
         let base = self.path.file_stem();
         let base = base.map(|base| base.to_string_lossy().to_lowercase());
         for link in index.manifests.into_iter().filter(Descriptor::is_image) {
@@ -138,7 +139,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Finds out a file's digest, and remembers where that blob is.
+    /// Computes a file's digest and size, and records its path under that digest.
     fn locate(&mut self, path: &str) -> Result<(Digest, u64)> {
         let mut bytes = HashingReader::new(self.files.get(path)?);
         io::copy(&mut bytes, &mut io::sink())?;
@@ -260,7 +261,7 @@ impl Files {
     }
 }
 
-/// A JSON document's bytes, if they are not too many.
+/// Reads a JSON document of at most `DOCUMENT_BYTES_MAX` bytes.
 pub(super) fn document(from: impl Read, name: &str) -> Result<Vec<u8>> {
     let mut text = Vec::new();
     from.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut text)?;
@@ -272,7 +273,7 @@ pub(super) fn document(from: impl Read, name: &str) -> Result<Vec<u8>> {
     }
 }
 
-/// A link's target from the archive's root.
+/// Resolves a symlink's target to a path relative to the archive's root.
 fn beside(name: &str, link: &str) -> String {
     let mut path: Vec<&str> = name.split('/').collect();
     path.pop();
@@ -286,7 +287,7 @@ fn beside(name: &str, link: &str) -> String {
     path.join("/")
 }
 
-/// Some bytes of a file, read without moving its position.
+/// A byte range of a file, read without changing the file's position.
 pub(super) struct Span {
     file: Arc<File>,
     at: u64,
@@ -302,7 +303,7 @@ impl Span {
         }
     }
 
-    /// Bytes that are left.
+    /// Returns the number of unread bytes.
     pub(super) fn size(&self) -> u64 {
         self.rest
     }

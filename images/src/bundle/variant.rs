@@ -1,7 +1,6 @@
-//! An image for one platform, as it goes into a bundle: as its source has it, or
-//! with plain layers, which a node need not keep beside their folders. The config
-//! stays, and with it the image's id; the manifest is another, and with it the digest
-//! after `@`.
+//! A single-platform image as written to a bundle: either unchanged, or converted to uncompressed
+//! layers, which a node need not store in addition to the unpacked directories. Conversion keeps
+//! the config and thus the image ID, but changes the manifest and thus the digest after `@`.
 
 use super::Source;
 use crate::{
@@ -22,26 +21,26 @@ use std::{
 pub(super) struct Variant {
     pub(super) platform: Platform,
     pub(super) manifest: Descriptor,
-    /// Its manifest and its config.
+    /// The raw manifest and config.
     pub(super) documents: [Vec<u8>; 2],
     pub(super) layers: Vec<Layer>,
 }
 
-/// A layer, and who has it.
+/// A layer and the source that provides it.
 #[derive(Clone)]
 pub(super) struct Layer {
     pub(super) link: Descriptor,
-    /// Of the plain tar; `None`: its image's config does not say.
+    /// The diff ID, or `None` if the image's config lists none for this layer.
     pub(super) content: Option<Digest>,
     /// Index in the recipe's sources.
     source: usize,
-    /// What is there: the layer, or the same compressed.
+    /// The blob to read from the source: the layer itself or its compressed form.
     blob: Digest,
 }
 
 impl Variant {
-    /// The same with plain layers; `None`: it stays as it is. `sizes` has the
-    /// bytes of plain layers, and gets those that had to be read.
+    /// Returns this variant with uncompressed layers, or `None` if it needs no conversion. `sizes`
+    /// caches the uncompressed layer sizes in bytes, and is extended with those measured here.
     pub(super) fn uncompressed(
         &self,
         sources: &[Box<dyn Source + '_>],
@@ -51,7 +50,7 @@ impl Variant {
         let diff_ids = ImageConfig::parse(config)?.rootfs.diff_ids;
         let mut both = self.layers.iter().zip(&diff_ids);
         let is_plain = both.all(|(layer, diff_id)| layer.link.digest == *diff_id);
-        // What is no image of files has layers that its config does not name.
+        // Artifacts other than file system images have layers that their config does not list.
         if is_plain || self.layers.len() != diff_ids.len() {
             return Ok(None);
         }
@@ -79,7 +78,7 @@ impl Variant {
 }
 
 impl Layer {
-    /// As its source has it.
+    /// Describes a layer in the form that its source stores.
     pub(super) fn new(link: Descriptor, content: Option<Digest>, source: usize) -> Self {
         Self {
             content,
@@ -89,7 +88,7 @@ impl Layer {
         }
     }
 
-    /// Its bytes.
+    /// Opens the layer, decompressing it if it was converted.
     pub(super) fn open<'a>(
         &self,
         sources: &'a [Box<dyn Source + 'a>],
@@ -105,7 +104,7 @@ impl Layer {
         Ok(Box::new(Decoder::new(from, Limits::default())?))
     }
 
-    /// Whether its source has it as its manifest says it.
+    /// Returns true if the source has the exact blob that the manifest lists.
     pub(super) fn is_there(&self, sources: &[Box<dyn Source + '_>]) -> Result<bool> {
         let source = sources.get(self.source);
         source.map_or(Ok(false), |source| source.has(&self.blob))
@@ -129,7 +128,8 @@ impl Layer {
         if !plain.is_there(sources)? {
             plain.blob = diff_id;
         }
-        // A manifest says the size, and comes before its layers.
+        // Read the layer once to measure it, because the manifest needs the size and precedes the
+        // layers.
         let mut bytes = HashingReader::new(plain.open(sources)?);
         io::copy(&mut bytes, &mut io::sink())?;
         let (found, size) = bytes.finish();
