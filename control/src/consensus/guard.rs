@@ -1,35 +1,32 @@
-//! Messages that would make the library panic, or that make no sense: refused
-//! before it sees them.
+//! Rejects Raft messages that are invalid or would make the `raft` crate panic.
 //!
-//! What the library does not survive, and what stands before it:
-//!
-//! | it panics on | refused here |
+//! | `raft` panics on | This module blocks |
 //! |---|---|
-//! | unknown message and entry kinds | unless known |
-//! | proposals without entries, reads without context | proposals and reads of others: the engine leads them to the leader |
-//! | a commit behind the last entry (`to_commit out of range`) | heartbeats that name one |
-//! | entries with gaps, or in the place of agreed ones | unless one follows the other, with terms that only grow |
-//! | entries behind a place that it does not have | a place of term 0, unless it is the beginning |
-//! | a snapshot without voters, or with odd ones | unless each member is named once, and nobody is on the way |
-//! | a hint at the end of numbers (`+ 1`) | answers about what the leader does not have |
-//! | a term at the end of numbers (`+ 1`) | terms far beyond any that could have been reached, in greetings, too |
-//! | an election won with entries that are not durable | votes and calls to elections while something is being written |
+//! | unknown message and entry types | any unknown type |
+//! | empty proposals, reads without context | proposals and reads from peers (the engine forwards them to the leader) |
+//! | a commit index past the last entry (`to_commit out of range`) | heartbeats with such an index |
+//! | gaps in entries, or overwritten committed entries | non-consecutive entries, decreasing terms |
+//! | entries after a position that it lacks | a previous term of 0, except at index 0 |
+//! | a snapshot with no or invalid voters | duplicate members, joint configurations |
+//! | overflow of a reject hint (`+ 1`) | responses past the leader's last index |
+//! | overflow of a term (`+ 1`) | unreachably high terms, also in handshakes |
+//! | an election won with unpersisted entries | vote responses and `MsgTimeoutNow` during a write |
 //!
-//! **Invariant:** what passes may be told to the library in any order, any
-//! number of times. Pure: it knows only the message and [`Facts`].
+//! Invariant: accepted messages may be passed to `raft` in any order, any number of times.
+//! The checks are pure and use only the message and [`Facts`].
 
 use super::greeting::Standing;
 use raft::StateRole;
 use raft::prelude::*;
 use std::collections::BTreeSet;
 
-/// No cluster gets through so many terms, jumps included.
+/// Upper bound for terms and indexes. No cluster reaches it, even with term jumps.
 const TERM_MAX: u64 = 1 << 62;
 
-/// Members that a snapshot may name.
+/// Maximum number of members in a snapshot or handshake message.
 const MEMBERS_MAX: usize = 64;
 
-/// What the library has.
+/// The local Raft state that the checks need.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts {
     pub(super) me: u64,
@@ -37,14 +34,14 @@ pub(super) struct Facts {
     pub(super) role: StateRole,
     pub(super) leader: u64,
     pub(super) last: u64,
-    /// What the sender has for certain, as this leader knows it.
+    /// The sender's match index, as tracked by this leader.
     pub(super) matched: u64,
-    /// Something is not durable yet.
+    /// Some records or entries are not durable yet.
     pub(super) is_writing: bool,
     pub(super) is_voter: bool,
-    /// The sender takes part.
+    /// The sender is a voter or a learner.
     pub(super) is_member: bool,
-    /// This member votes only for who has the log up to here.
+    /// This member votes only for candidates whose log reaches this (term, index).
     pub(super) floor: Option<(u64, u64)>,
 }
 
@@ -52,18 +49,18 @@ pub(super) struct Facts {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Take,
-    /// It is late, or comes at a bad moment; the sender will say it again.
+    /// The message is late or cannot be handled now. The sender will retry.
     Drop,
-    /// It should not have been sent.
+    /// The message is invalid.
     Refuse(String),
-    /// A leader has something else in the place of what this member took for
-    /// agreed: (index, the leader's term).
+    /// The leader's log conflicts with an entry that this member has committed: (index, the
+    /// leader's term).
     Contradiction(u64, u64),
 }
 
 use Verdict::{Contradiction, Drop, Refuse, Take};
 
-/// `term_of` gives the term of an agreed entry, where it is known.
+/// Decides what to do with `message`. `term_of` returns the term of a committed entry, if known.
 pub(super) fn check(
     message: &Message,
     from: u64,
@@ -79,8 +76,8 @@ pub(super) fn check(
     if message.term == 0 || message.term > TERM_MAX {
         return refuse(message, "its term makes no sense");
     }
-    // Whoever leads talks to its members only: one that was put out, or left
-    // behind by force, must not unseat it.
+    // A leader ignores non-members, so that a member that was removed or excluded by a forced new
+    // cluster cannot depose it.
     if facts.role == StateRole::Leader && !facts.is_member {
         return Drop;
     }
@@ -115,7 +112,8 @@ pub(super) fn check(
     }
 }
 
-/// What makes no sense in a greeting, which this member binds itself by.
+/// Validates the log position in a handshake message, from which this member derives its voting
+/// restrictions.
 pub(super) fn check_standing(from: u64, said: &Standing) -> Result<(), String> {
     let ends = [said.last_term, said.commit_term];
     let places = [said.last_index, said.commit];
@@ -131,7 +129,8 @@ pub(super) fn check_standing(from: u64, said: &Standing) -> Result<(), String> {
     }
 }
 
-/// Winning an election with entries that are not durable is a panic.
+/// Drops a message that could win an election, unless this member is a voter with no pending
+/// writes. `raft` panics if it wins with unpersisted entries.
 fn may_win(facts: &Facts) -> Verdict {
     match facts.is_writing || !facts.is_voter {
         true => Drop,
@@ -141,7 +140,7 @@ fn may_win(facts: &Facts) -> Verdict {
 
 fn append(message: &Message, facts: &Facts, term_of: impl Fn(u64) -> Option<u64>) -> Verdict {
     let mut last = (message.log_term, message.index);
-    // The library takes any place that it does not have for one of term 0.
+    // `raft` reports term 0 for any index that it lacks, so such a position would match.
     let is_nowhere = last.0 == 0 && last.1 != 0;
     if last.1 > TERM_MAX || last.0 > message.term || is_nowhere {
         return refuse(message, "its place makes no sense");
@@ -207,15 +206,15 @@ fn appended(message: &Message, facts: &Facts) -> Verdict {
     if message.request_snapshot != 0 {
         return refuse(message, "nobody asks for snapshots");
     }
-    // What it says of an earlier term only tells the leader of a later one.
+    // Outside the leader's current term, a response can only reveal a newer term.
     if facts.role != StateRole::Leader || message.term != facts.term {
         return Take;
     }
     if message.index > facts.last || (message.reject && message.reject_hint > facts.last) {
         return refuse(message, "it is about what the leader does not have");
     }
-    // Sent before it had what it has by now. The library would go back behind
-    // what is matched (fixed in its unreleased version, #557).
+    // The rejection predates the follower's match index. `raft` would move the next index back
+    // below the match index (fixed upstream, but not released).
     match message.reject && message.reject_hint < facts.matched {
         true => Drop,
         false => Take,

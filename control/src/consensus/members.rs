@@ -1,19 +1,18 @@
-//! Who takes part: changes one at a time, snapshots for who is late, and the
-//! lead handed over.
+//! Raft membership changes, snapshots for lagging members, and leadership transfer.
 //!
-//! **Invariant:** a change begins only when the one before is durable here, so
-//! that a majority before and one after always share a member.
+//! Invariant: a membership change starts only once the previous one is durable on this node, so the
+//! majorities before and after it always share a member.
 
 use super::*;
 
 impl Consensus {
-    /// Lets a member listen: it gets everything and decides nothing. Its id
-    /// must be new, for it may not have promised anything yet. The number is
-    /// given back in [`Ready::changed`].
+    /// Proposes adding a learner, which receives the log but does not vote. `raft_id` must be new,
+    /// so that it has no earlier votes or acknowledgements. Returns the proposal number that
+    /// [`Ready::changed`] reports.
     ///
     /// # Errors
-    /// When this node does not lead, another change is under way, or it makes
-    /// no sense; in words.
+    /// Fails if this node is not the leader, another change is in progress, or the change is
+    /// invalid.
     pub fn add_learner(&mut self, raft_id: u64) -> Result<u64, String> {
         if raft_id == 0 || self.has(raft_id) {
             return Err(format!("member {raft_id} takes part already"));
@@ -21,10 +20,10 @@ impl Consensus {
         self.change(ConfChangeType::AddLearnerNode, raft_id)
     }
 
-    /// Lets a learner decide.
+    /// Proposes promoting a learner to voter.
     ///
     /// # Errors
-    /// As [`Consensus::add_learner`].
+    /// See [`Consensus::add_learner`].
     pub fn promote(&mut self, raft_id: u64) -> Result<u64, String> {
         if !self.learners().contains(&raft_id) {
             return Err(format!("member {raft_id} is no learner"));
@@ -32,11 +31,11 @@ impl Consensus {
         self.change(ConfChangeType::AddNode, raft_id)
     }
 
-    /// Puts a member out. Its id must never be used again.
+    /// Proposes removing a member. Its ID must never be reused.
     ///
     /// # Errors
-    /// As [`Consensus::add_learner`]; and when it is this member: the lead has
-    /// to be handed over first.
+    /// See [`Consensus::add_learner`]. Also fails for this member itself, which must transfer
+    /// leadership first.
     pub fn remove(&mut self, raft_id: u64) -> Result<u64, String> {
         if raft_id == self.raft_id() {
             return Err("this member leads: hand over the lead first".into());
@@ -71,7 +70,7 @@ impl Consensus {
         Ok(number)
     }
 
-    /// Returns whether it changed anything.
+    /// Applies a committed membership change. Returns true if it took effect.
     pub(super) fn change_members(&mut self, entry: &Entry) -> bool {
         if entry.index <= self.raw.store().members_index() {
             return false;
@@ -99,7 +98,7 @@ impl Consensus {
                 true
             }
             Err(e) => {
-                // Everybody comes to the same.
+                // Every member fails in the same way, so they stay consistent.
                 log::error!("entry {} changes members, but: {e}", entry.index);
                 false
             }
@@ -115,13 +114,13 @@ impl Consensus {
     pub fn learners(&self) -> &[u64] {
         &self.members().learners
     }
-    /// A change of who takes part is under way.
+    /// Returns true while a membership change is in progress.
     pub fn is_changing(&self) -> bool {
         self.raw.raft.has_pending_conf()
     }
 
-    /// How far a member is. `None`: this node does not lead, or it takes no
-    /// part.
+    /// Returns a member's replication progress, or `None` if this node is not the leader or
+    /// `raft_id` is not a member.
     pub fn progress(&self, raft_id: u64) -> Option<Progress> {
         if !self.is_leader() {
             return None;
@@ -136,12 +135,12 @@ impl Consensus {
         })
     }
 
-    /// Hands the lead to a voter; it takes about as long as a message there
-    /// and back, and nothing can be proposed meanwhile. If it comes to nothing
-    /// within an election timeout, this node goes on.
+    /// Starts a leadership transfer to a voter. It takes about one round trip, during which
+    /// proposals fail. This node stays leader if the transfer does not complete within an election
+    /// timeout.
     ///
     /// # Errors
-    /// When this node does not lead, or that one can't; in words.
+    /// Fails if this node is not the leader or `raft_id` is not another voter.
     pub fn transfer_to(&mut self, raft_id: u64) -> Result<(), String> {
         if !self.is_leader() {
             return Err("this node does not lead".into());
@@ -153,8 +152,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Hands the lead to the voter that is furthest. `None`: there is none
-    /// that answers, or this node does not lead.
+    /// Starts a leadership transfer to the active voter with the highest match index and returns
+    /// its ID. Returns `None` if there is no such voter or this node is not the leader.
     pub fn transfer(&mut self) -> Option<u64> {
         let me = self.raft_id();
         let others = self.voters().iter().filter(|id| **id != me);
@@ -167,21 +166,20 @@ impl Consensus {
         Some(best)
     }
 
-    /// The lead is being handed over: nothing can be proposed until that is done
-    /// or comes to nothing.
+    /// Returns true during a leadership transfer. Proposals fail until it completes or times out.
     pub fn is_handing_over(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// The others have agreed on what this leader's own disk takes in not even
-    /// after a while: all wait for it alone. Where theirs are as busy another one
-    /// would do no better, and could hardly be elected.
+    /// Returns true if only this leader's disk delays the cluster: the followers have committed
+    /// entries that it has not persisted, and its write has stalled for `DISK_TICKS`. If their
+    /// disks are equally busy, another leader would be no faster and could hardly be elected.
     pub fn is_held_up(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         self.is_leader() && self.writing_ticks >= DISK_TICKS && log.committed > log.persisted
     }
 
-    /// A member can't be reached: what was on its way to it is lost.
+    /// Reports that a member is unreachable and that messages in flight to it are lost.
     pub fn unreachable(&mut self, raft_id: u64) {
         self.raw.report_unreachable(raft_id);
         if self.snapshots.remove(&raft_id).is_some() {
@@ -190,14 +188,14 @@ impl Consensus {
         }
     }
 
-    /// A member is too late for entries: [`Consensus::offer_snapshot`] gets it
-    /// on its feet.
+    /// Returns true if a member needs a snapshot to catch up. Provide one with
+    /// [`Consensus::offer_snapshot`].
     pub fn wants_snapshot(&self) -> bool {
         self.is_leader() && self.raw.store().is_offer_wanted()
     }
 
-    /// The tables as they are after everything that was given out as
-    /// committed, for members that are too late for entries.
+    /// Sends a snapshot to the members that need one. `state` must include every entry that was
+    /// returned as committed.
     pub fn offer_snapshot(&mut self, state: Vec<u8>) {
         let applied = self.applied;
         self.raw.mut_store().offer(applied, state);
@@ -208,12 +206,12 @@ impl Consensus {
                 self.raw.raft.send_append(id);
             }
         }
-        // Who asks later gets newer ones.
+        // A later request gets a newer snapshot.
         self.raw.mut_store().drop_offer();
     }
 
-    /// A member that is being sent a snapshot gave a sign of life. Its
-    /// acknowledgement may have got lost, as may the snapshot.
+    /// Handles a heartbeat response from a member that is being sent a snapshot. The snapshot or
+    /// its acknowledgement may have been lost.
     pub(super) fn see_snapshot(&mut self, from: u64) {
         let Some(ticks) = self.snapshots.get_mut(&from) else {
             return;
@@ -227,12 +225,12 @@ impl Consensus {
             self.snapshots.remove(&from);
             self.raw.report_snapshot(from, raft::SnapshotStatus::Finish);
         } else {
-            // Messages come in order: those behind the snapshot were answered.
+            // Messages arrive in order, so a response to a later message suggests a lost snapshot.
             *ticks += SNAPSHOT_TICKS / SNAPSHOT_PULSES;
         }
     }
 
-    /// Snapshots that nobody acknowledges are lost.
+    /// Treats snapshots as lost if they are not acknowledged within `SNAPSHOT_TICKS`.
     pub(super) fn tick_snapshots(&mut self) {
         let mut lost = Vec::new();
         for (id, ticks) in &mut self.snapshots {

@@ -1,53 +1,50 @@
-//! The consensus library behind one small face: propose, tick, receive,
-//! stored.
+//! Wraps the `raft` crate in a small API: propose, tick, receive, stored.
 //!
-//! **Invariant:** what is given out as committed is in the order of the log,
-//! each entry once, the same on every member; what is sent leaves only after
-//! what it promises was reported stored; and nothing that a peer sends makes
-//! the library panic (see `guard`). It knows neither what an entry means nor
-//! where records and messages go. The library's own types stay inside of this
-//! folder, so that another library replaces it here.
+//! Invariants:
+//! - Committed entries are returned in log order, once each, identically on every member.
+//! - A message is released only after the state that it promises was reported as stored.
+//! - No peer message makes `raft` panic (see `guard`).
 //!
-//! One manager needs no wall time: it elects itself when it is made, and ticks
-//! do nothing and write nothing.
+//! Entries are opaque here, and the caller does all I/O. The types of `raft` stay inside
+//! this module so that the crate can be replaced.
 //!
-//! # A card from yesterday
-//! A member keeps two kinds of promise: a vote, which it gives once in a term,
-//! and an answer that an entry is on its disk. A board that was restored from
-//! an old card image has forgotten some of either, and cannot tell that from
-//! its disk. So no start is believed on its disk's word alone: it begins *in
-//! doubt*, gives no vote and no answer, and asks the others where they stand
-//! (`greeting`). Their answers must be to a question of this life, so nothing
-//! that was said to or by an earlier life counts. With the word of every other
-//! voter, or after two seconds that of a majority without itself, it goes on
-//! under these terms:
+//! A single manager needs no clock: it elects itself on creation, and its ticks do nothing
+//! and write nothing.
 //!
-//! 1. *It votes in no term up to the highest that it heard of.* A candidate has
-//!    its term on disk before it asks for votes. So whoever got this member's
-//!    forgotten vote is among those that answered and named that term, or one
-//!    that voted with it did: a majority without this member shares another
-//!    member with every majority that it was part of.
-//! 2. *It votes only for who has the log that the furthest of them has*, until
-//!    it has that itself. What was agreed upon with its forgotten answer is on
-//!    the disk of one that answered, for the same reason; so it votes with that
-//!    one's eyes, and the library's own argument holds.
-//! 3. *The leader forgets what an earlier life of it had* and sends it again.
+//! # Restored disks
+//! A member makes two kinds of promise: one vote per term, and acknowledgements that entries
+//! are on its disk. A node restored from an old disk image has lost some of both and cannot
+//! detect this locally. So a member starts *unverified*: it neither votes nor acknowledges
+//! entries, and requests the log positions of its peers (`greeting`). Responses must echo a
+//! nonce of this incarnation, so messages from or to earlier incarnations do not count.
+//! Once all other voters have responded, or after two seconds a majority that excludes
+//! itself, it continues under these rules:
 //!
-//! So a restored board heals under its old id, as does one whose card was
-//! wiped. When fewer answer than a majority without itself (one of three is
-//! off, another restarts), it waits the two seconds and then moves its term
-//! ahead by more than any cluster ever counts, and a random number: it can't
-//! vote twice even then.
+//! 1. *It does not vote in any term up to the highest one reported.* A candidate persists
+//!    its term before requesting votes. So either the candidate that received a lost vote
+//!    or another of its voters has reported that term: a majority without this member shares
+//!    another member with every majority that included it.
+//! 2. *It votes only for candidates whose log reaches the furthest reported position*,
+//!    until its own log does. For the same reason, an entry committed with a lost
+//!    acknowledgement is on the disk of a responder. The member votes as that responder
+//!    would, so Raft's safety argument holds.
+//! 3. *The leader resets the member's replication progress* and resends the entries.
 //!
-//! The limits: (a) an entry that only it and members out of reach had is lost,
-//! as when those cards had all burnt: two of three have failed then. (b) At
-//! most one member at a time may be stale, until it has caught up. (c) A board
-//! that was the only voter when its image was made has nobody to ask. It goes
-//! on alone until a member of what came after greets it; then it says so
-//! ([`Consensus::stale`]) and what it took in meanwhile is lost. Its terms are
-//! told apart by chance from those of the others, so nothing gets mixed.
-//! (d) Messages of an earlier life that arrive after two seconds and a change
-//! of cards, at a member that was not heard.
+//! A node with a restored or wiped disk therefore recovers under its old ID. If the
+//! responders form a majority only together with the member (one of three is down, another
+//! restarts), it waits the two seconds and then raises its term by more than any cluster
+//! ever reaches, plus a random amount. Even then it cannot vote twice.
+//!
+//! Limits:
+//! - An entry held only by this member and by unreachable members is lost, as if all those
+//!   disks had failed. That amounts to two failures out of three.
+//! - At most one member at a time may be stale, until it has caught up.
+//! - A node that was the only voter when its image was taken has no peers to query. It runs
+//!   alone until a later member sends it a handshake. It then reports
+//!   [`Consensus::stale`], and the writes it accepted meanwhile are lost. A random offset
+//!   separates its terms from those of the others, so the logs do not mix.
+//! - Not covered: messages of an earlier incarnation that arrive more than two seconds late,
+//!   after a disk swap, at a member that did not respond.
 
 mod doubt;
 mod greeting;
@@ -72,82 +69,84 @@ use std::collections::{BTreeMap, VecDeque};
 use store::Store;
 use timeouts::Timeouts;
 
-/// Entries between snapshots unless the cluster says otherwise: Docker's.
+/// Default number of entries between snapshots, the same as Docker's.
 pub const SNAPSHOT_INTERVAL: u64 = 10_000;
 
-/// The log is compacted when it is larger, and several times its snapshot.
+/// The log is compacted once it exceeds this many bytes and is several times the size of its
+/// snapshot.
 pub const LOG_BYTES_FLOOR: u64 = 4 << 20;
 
 /// Ticks between two heartbeats of a leader.
 const HEARTBEAT_TICKS: usize = 4;
 
-/// A follower waits so many ticks for its leader, chosen anew each time; a
-/// leader that hears nothing of a majority for the fewest steps down.
+/// Election timeout in ticks, chosen at random each time. A leader steps down if no majority
+/// responds within the minimum.
 pub const ELECTION_TICKS: std::ops::RangeInclusive<usize> = 9..=13;
 
-/// A member may be bound by terms that nobody can meet any more, since who
-/// could went down. After so many ticks without a leader it asks again.
+/// Ticks without a leader after which a member with a vote floor repeats the handshake. All
+/// candidates that could reach the floor may have gone down.
 const BOUND_TICKS: usize = 50;
 
-/// A snapshot that was not acknowledged after so many ticks is lost: half a
-/// minute, for twenty megabytes over a bad radio.
+/// Ticks after which an unacknowledged snapshot counts as lost: 30 s, enough for 20 MB over a poor
+/// wireless link.
 const SNAPSHOT_TICKS: usize = 300;
 
-/// Or after so many answers to heartbeats that know nothing of it.
+/// Heartbeat responses after which an unacknowledged snapshot counts as lost.
 const SNAPSHOT_PULSES: usize = 6;
 
-/// A disk that takes nothing for so many ticks is as good as gone. A card that is
-/// busy with an image may take five seconds, on all boards at once.
+/// Ticks without a completed write after which the disk counts as failed. An SD card that is busy
+/// with an image can stall for five seconds, on all nodes at once.
 const DISK_TICKS: usize = 60;
 
 /// Largest proposal, in bytes: it must fit a message with room to spare.
 pub const PROPOSAL_BYTES_MAX: usize = 32 << 20;
 
-/// Raft ids and bytes for them.
+/// Encoded outgoing messages, each with the recipient's Raft ID.
 type Outbox = Vec<(u64, Vec<u8>)>;
 
-/// One manager's part in the agreement.
+/// The Raft member of one manager.
 pub struct Consensus {
     node: NodeId,
     raw: RawNode<Store>,
     proposals: u64,
     reads: u64,
-    /// The log's last index at the start.
+    /// The log's last index at startup.
     found: u64,
-    /// Distinguishes this start's proposals from those found in the log.
+    /// Distinguishes this incarnation's proposals from those recovered from the log.
     epoch: u64,
     greeter: Greeter,
-    /// Votes go only to who has the log up to here: term and index.
+    /// The vote floor: this member votes only for candidates whose log reaches this (term, index).
     floor: Option<(u64, u64)>,
     bound_ticks: usize,
     stale: Option<String>,
     timeouts: Timeouts,
 
-    /// Numbers of readies go on from here.
+    /// Added to the ready numbers of `raft`, so that they continue after `force_alone`.
     offset: u64,
-    /// Number of the last ready.
+    /// Number of the last `Ready` returned.
     given: u64,
-    /// Number of the last ready with records, and the last that is durable.
+    /// Number of the last `Ready` with records. `stored` is the last durable one.
     wanted: u64,
     stored: u64,
-    /// How long the disk has taken nothing that was wanted, in ticks.
+    /// Ticks for which a write has been pending without any write completing.
     writing_ticks: usize,
-    /// What may leave now; and what may when a number is stored.
+    /// Messages that may be sent now. Those in `held` wait until their ready number is stored.
     outbox: Outbox,
     held: VecDeque<(u64, Outbox)>,
-    /// Everything up to here was given out.
+    /// Index of the last entry returned as committed.
     applied: u64,
-    /// A snapshot is being stored: the number of its ready, and its index.
+    /// The ready number and index of a received snapshot that is being persisted.
     restoring: Option<(u64, u64)>,
-    /// Who is being sent a snapshot, and for how many ticks.
+    /// Members with a snapshot in flight, and the elapsed ticks for each.
     snapshots: BTreeMap<u64, usize>,
 }
 
 impl Consensus {
-    /// Brings `data` before the cluster. It may get lost with leadership.
+    /// Proposes `data` and returns the proposal number. A leader change may lose the proposal.
     ///
     /// # Errors
-    /// When this node does not lead, too much is under way or it is too large.
+    /// Fails if this node is not the leader, too many proposals are pending, or `data` is too
+    /// large.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<u64, raft::Error> {
         if !self.is_leader() || data.len() > PROPOSAL_BYTES_MAX {
             return Err(raft::Error::ProposalDropped);
@@ -158,12 +157,12 @@ impl Consensus {
         Ok(number)
     }
 
-    /// Asks the others whether this node still leads. [`Ready::reads`] says
-    /// when they have; it never does if this node leads no more, so ask again
-    /// when [`Consensus::term`] or [`Consensus::leader`] changes.
+    /// Starts a read that a quorum must confirm, and returns its number. [`Ready::reads`] reports
+    /// the confirmation. None arrives if this node loses leadership, so retry when
+    /// [`Consensus::term`] or [`Consensus::leader`] changes.
     ///
     /// # Errors
-    /// When this node does not lead, or has not settled yet.
+    /// Fails if this node is not the leader or has not committed an entry in its term yet.
     pub fn read(&mut self) -> Result<u64, String> {
         if !self.is_leader() || !self.raw.raft.commit_to_current_term() {
             return Err("this node does not lead".into());
@@ -173,12 +172,12 @@ impl Consensus {
         Ok(self.reads)
     }
 
-    /// What the member `from` sent, as [`Ready::sends`] gave it out there. The
-    /// caller has made sure that it came from that member.
+    /// Handles a message from the [`Ready::sends`] of member `from`. The caller must have
+    /// authenticated the sender.
     ///
     /// # Errors
-    /// When it is refused, in words that name the member; nothing has changed
-    /// then.
+    /// Fails if the message is rejected. The error names the member, and the message is not
+    /// applied.
     pub fn receive(&mut self, from: u64, bytes: &[u8]) -> Result<(), String> {
         if self.stale.is_some() || from == self.raft_id() || from == 0 {
             return Ok(());
@@ -202,7 +201,7 @@ impl Consensus {
                     return Ok(());
                 }
                 self.timeouts.heard(from);
-                // What comes at a bad moment is said again.
+                // Dropping the message is safe, because the sender retries.
                 if self.greeter.is_in_doubt() {
                     self.ask(from);
                     return Ok(());
@@ -247,7 +246,7 @@ impl Consensus {
         }
         let is_pulse = message.msg_type == MessageType::MsgHeartbeatResponse as i32;
         self.break_tie(&message);
-        // What it returns is only that it has no use for the message.
+        // An error only means that `raft` ignored the message.
         self.raw.step(message).ok();
         if is_pulse {
             self.see_snapshot(from);
@@ -261,7 +260,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Everything up to this ready is durable.
+    /// Reports that the records of all readies up to `number` are durable.
     pub fn stored(&mut self, number: u64) {
         let Some(own) = number.checked_sub(self.offset) else {
             return;
@@ -281,7 +280,7 @@ impl Consensus {
         self.lead_alone();
     }
 
-    /// What is to be done since the last call, all of it; `None`: nothing.
+    /// Returns all work that has accumulated since the last call, or `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
         if !self.raw.has_ready() {
             if self.outbox.is_empty() {
@@ -304,8 +303,7 @@ impl Consensus {
         if let Some(hard) = from.hs() {
             self.raw.mut_store().set_hard_state(*hard);
         }
-        // What is committed is found again by the next election: a hard state
-        // that says nothing else is not worth a write.
+        // Skip the write if only the commit index changed. The next election recovers it.
         if is_worth {
             ready.records.push(self.raw.store().hard_record());
         }
@@ -319,7 +317,8 @@ impl Consensus {
         let mut now = from.take_messages();
         let mut later = from.take_persisted_messages();
         if self.writing_ticks < DISK_TICKS {
-            // It promises nothing: else slow disks would cost a leader its lead.
+            // Heartbeat responses promise nothing, so send them now. Otherwise slow follower disks
+            // would make the leader step down.
             let pulse = MessageType::MsgHeartbeatResponse as i32;
             now.extend(later.extract_if(.., |message| message.msg_type == pulse));
         }
@@ -340,17 +339,17 @@ impl Consensus {
         Some(ready)
     }
 
-    /// The only voter leads as soon as it has taken in what was agreed upon
-    /// about its members: nobody ticks for it.
+    /// Starts an election if this member is the only voter and has no pending writes. A single
+    /// voter has no election timer.
     fn lead_alone(&mut self) {
         let is_sole = self.voters() == [self.raft_id()];
         if is_sole && !self.is_leader() && self.wanted <= self.stored && self.stale.is_none() {
-            // It refuses when something is left to be taken in.
+            // `raft` refuses while a membership change is unapplied.
             self.raw.campaign().ok();
         }
     }
 
-    /// The leader's snapshot takes the place of everything.
+    /// Replaces the log and the state with the leader's snapshot, if `from` has one.
     fn restore(&mut self, from: &mut raft::Ready, ready: &mut Ready) {
         let snapshot = from.snapshot();
         let metadata = snapshot.get_metadata();
@@ -376,7 +375,7 @@ impl Consensus {
         ready.restored = Some(state);
         self.restoring = Some((ready.number, index));
         self.applied = index;
-        // Whoever was here before has it all by now.
+        // The snapshot supersedes the entries that were in the log at startup.
         self.found = self.found.min(index);
     }
 
@@ -417,7 +416,8 @@ impl Consensus {
         own.collect()
     }
 
-    /// For the lives that they are meant for; who is not known is asked.
+    /// Wraps each message in an envelope for the recipient's incarnation. If that is unknown, drops
+    /// the message and starts a handshake.
     fn pack(&mut self, messages: Vec<Message>) -> Outbox {
         let mut packed = Vec::new();
         for message in messages {
@@ -440,8 +440,8 @@ impl Consensus {
         packed
     }
 
-    /// The whole log anew, with the tables as they are after everything that
-    /// was given out as committed.
+    /// Compacts the log and returns the records that replace it on disk. `state` must include every
+    /// entry that was returned as committed.
     pub fn compact(&mut self, state: Vec<u8>) -> Vec<Record> {
         let applied = self.applied;
         self.raw.mut_store().compact(applied);
@@ -464,33 +464,33 @@ impl Consensus {
         records
     }
 
-    /// Entries since the last snapshot.
+    /// Returns the number of entries since the last snapshot.
     pub fn entries_since_snapshot(&self) -> u64 {
         self.raw.store().entries_since_snapshot()
     }
 
-    /// What was in the log at the start is agreed upon and given out. A leader
-    /// has its first entry behind that; a follower has heard of a leader.
+    /// Returns true once the entries that were in the log at startup are applied. A leader must
+    /// also have committed an entry of its own term, and a follower must know a leader.
     pub fn has_caught_up(&self) -> bool {
         match self.is_leader() {
             true => self.applied > self.found && self.raw.raft.commit_to_current_term(),
             false => self.leader().is_some() && self.applied >= self.found,
         }
     }
-    /// Everything up to here was given out.
+    /// Returns the index of the last entry returned as committed.
     pub fn applied(&self) -> u64 {
         self.applied
     }
-    /// Returns the term of the last entry that was given out as committed.
+    /// Returns the term of the last entry returned as committed.
     pub(crate) fn applied_term(&self) -> u64 {
         let log = &self.raw.raft.raft_log;
         log.term(self.applied).unwrap_or_default()
     }
-    /// The entry was in the log at the start.
+    /// Returns true if the entry was already in the log at startup.
     pub fn was_found(&self, index: u64) -> bool {
         index <= self.found
     }
-    /// Index and data of every entry since the last snapshot.
+    /// Returns the index and data of every entry since the last snapshot.
     pub fn log(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.raw.store().log()
     }
@@ -504,24 +504,24 @@ impl Consensus {
     pub fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader && self.stale.is_none()
     }
-    /// Whom this member takes for the leader.
+    /// Returns the Raft ID of the leader, if this member knows one.
     pub fn leader(&self) -> Option<u64> {
         Some(self.raw.raft.leader_id).filter(|id| *id != 0)
     }
     pub fn term(&self) -> u64 {
         self.raw.raft.term
     }
-    /// It needs nobody to agree, and nobody listens.
+    /// Returns true if this member is the only voter and there are no learners.
     pub fn is_alone(&self) -> bool {
         self.raw.store().is_alone(self.raw.raft.id)
     }
-    /// It has only just started, and hears the others first.
+    /// Returns true while this member is unverified and waits for the log positions of its peers.
     pub fn is_in_doubt(&self) -> bool {
         self.greeter.is_in_doubt()
     }
-    /// This disk is older than the cluster: in words, why. The member does
-    /// nothing any more; its log and tables are to be dropped, and
-    /// [`Consensus::join`] with the same raft id begins anew.
+    /// Returns the reason if this member's disk was found to be older than the cluster. A stale
+    /// member does nothing. The caller must discard its log and state and call [`Consensus::join`]
+    /// with the same Raft ID.
     pub fn stale(&self) -> Option<&str> {
         self.stale.as_deref()
     }
@@ -540,7 +540,7 @@ impl Consensus {
     }
 }
 
-/// Writing to memory cannot fail for types of known length.
+/// Encodes `envelope`. Writing to memory cannot fail for types of known length.
 fn encode(envelope: &Envelope) -> Vec<u8> {
     postcard::to_allocvec(envelope).unwrap_or_default()
 }

@@ -1,21 +1,20 @@
-//! What goes in and out of the agreement: records for the log, and what the
-//! library wants done.
+//! Inputs and outputs of the consensus module: log records, and the work that Raft requests.
 //!
-//! **Invariant:** records are read back in the order in which they were given
-//! out; each makes sense after those before it.
+//! Invariant: records are replayed in the order in which they were produced. Each one is valid only
+//! after its predecessors.
 
 use crate::model::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// What is written to the log, in batches. Variants are only ever added at
-/// the end, and none is ever changed: what an older build wrote must read.
+/// A record of the on-disk log, written in batches. Only append variants and never change one,
+/// because logs of older builds must stay readable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// Who this node is among the managers. First in every log.
+    /// This manager's node ID and Raft ID. The first record of every log.
     Identity {
         node: NodeId,
         raft_id: u64,
-        /// Nobody: it was told to join and knows nobody yet.
+        /// The initial voters. Empty for a joining member, which knows none yet.
         voters: Vec<u64>,
     },
     Hard {
@@ -23,7 +22,7 @@ pub enum Record {
         vote: u64,
         commit: u64,
     },
-    /// Replaces every record of the same index and of later ones.
+    /// A log entry. It replaces all entries with the same or a higher index.
     Entry {
         kind: i32,
         term: u64,
@@ -33,7 +32,7 @@ pub enum Record {
         #[serde(with = "crate::bytes")]
         context: Vec<u8>,
     },
-    /// The tables as they were after the entry `index`.
+    /// The cluster state after entry `index`.
     Snapshot {
         index: u64,
         term: u64,
@@ -41,91 +40,90 @@ pub enum Record {
         #[serde(with = "crate::bytes")]
         state: Vec<u8>,
     },
-    /// Who takes part after the entry `index`; changes up to there are in it.
+    /// The membership after entry `index`, including all changes up to it.
     Members {
         index: u64,
         voters: Vec<u64>,
         learners: Vec<u64>,
-        /// Entries up to here do not tell a newcomer who takes part: it needs
+        /// A new member cannot derive the membership from the entries up to this index, so it needs
         /// a snapshot.
         floor: u64,
     },
 }
 
-/// An entry that is agreed upon.
+/// A committed entry.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Committed {
     pub index: u64,
-    /// The number that [`super::Consensus::propose`] gave, if it was proposed
-    /// here since the start.
+    /// The number from [`super::Consensus::propose`], if this incarnation proposed the entry.
     pub proposal: Option<u64>,
     pub data: Vec<u8>,
 }
 
-/// A change of who takes part that is agreed upon.
+/// A committed membership change.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Changed {
     pub index: u64,
-    /// The number that proposing it gave, if that was here since the start.
+    /// The proposal number, if this incarnation proposed the change.
     pub proposal: Option<u64>,
 }
 
-/// Who takes part; in order.
+/// The Raft membership. Both lists are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     pub voters: Vec<u64>,
-    /// They get everything and decide nothing.
+    /// Members that receive the log but do not vote.
     pub learners: Vec<u64>,
 }
 
-/// A read that the quorum has confirmed: whoever has applied `index` may
-/// answer it.
+/// A read that a quorum has confirmed. It may be served once `index` is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmed {
-    /// What [`super::Consensus::read`] gave.
+    /// The number from [`super::Consensus::read`].
     pub read: u64,
     pub index: u64,
 }
 
-/// How far a member is, as the leader knows it.
+/// A member's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// It has everything up to here durably.
+    /// The highest index that the member has persisted.
     pub matched: u64,
     /// The leader's last index.
     pub last: u64,
-    /// It answered within the last election timeout, or has only just come.
+    /// The member responded within the last election timeout or was just added.
     pub is_active: bool,
-    /// It is being sent the whole tables.
+    /// A snapshot is being sent to the member.
     pub is_restoring: bool,
 }
 
 impl Progress {
-    /// It lacks no more than what is on its way at any moment.
+    /// Returns true if the member lags by no more than the entries normally in flight.
     pub fn is_caught_up(&self) -> bool {
         self.matched > 0 && self.last.saturating_sub(self.matched) <= ON_THE_WAY
     }
 }
 
-/// Entries that are on their way to a member that keeps pace.
+/// Maximum number of entries in flight to a member that counts as caught up.
 const ON_THE_WAY: u64 = 16;
 
-/// What the library wants done, in this order: the tables replaced, entries
-/// applied, records written; messages may leave at any time.
+/// Work for the caller, in this order: restore the snapshot, apply the entries, write the records.
+/// Messages may be sent at any time.
 #[derive(Debug, Default)]
 pub struct Ready {
     pub records: Vec<Record>,
-    /// To be given to [`super::Consensus::stored`] when `records` are durable.
+    /// Pass this to [`super::Consensus::stored`] once `records` are durable.
     pub number: u64,
-    /// The leader's tables replace this node's; nothing is committed with it.
+    /// A snapshot from the leader that replaces this node's state. It never comes with committed
+    /// entries.
     pub restored: Option<Vec<u8>>,
     pub committed: Vec<Committed>,
     pub changed: Vec<Changed>,
-    /// `Some`: who takes part has changed.
+    /// The new membership, if it has changed.
     pub members: Option<Members>,
     pub reads: Vec<Confirmed>,
-    /// Raft ids and bytes for their `receive`. What promises something comes
-    /// here only after what it depends on was reported stored.
+    /// Messages for each recipient's `receive`, with its Raft ID. A vote or acknowledgement appears
+    /// only after the records that it depends on were reported as stored.
     pub sends: Vec<(u64, Vec<u8>)>,
 }
 
@@ -146,9 +144,9 @@ mod compat {
         assert_eq!(M::decode(bytes.as_slice()).as_ref(), Ok(message));
     }
 
-    /// The Raft library's own messages, with every field set.
+    /// Covers the messages of the `raft` crate, with every field set.
     #[test]
-    fn protobuf_encoding_is_that_of_format_1() {
+    fn protobuf_encoding_matches_format_1() {
         let entry = Entry {
             entry_type: EntryType::EntryConfChange.into(),
             term: 1,

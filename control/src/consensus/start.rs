@@ -1,15 +1,16 @@
-//! How a member begins: new, told to join, from its log, or by force.
+//! Starts a Raft member: by bootstrap, by joining, from its log, or as a forced new cluster.
 //!
-//! **Invariant:** whoever is not the only voter begins in doubt.
+//! Invariant: a member starts unverified unless it is the only voter.
 
 use super::*;
 use raft::Config;
 
 impl Consensus {
-    /// A cluster of this node alone. The records must be the first of the log.
+    /// Creates a cluster with this node as its only member. The returned records must be the first
+    /// in the log.
     ///
     /// # Errors
-    /// When the library refuses its configuration.
+    /// Fails if `raft` rejects the configuration.
     pub fn bootstrap(
         node: NodeId,
         raft_id: u64,
@@ -18,12 +19,11 @@ impl Consensus {
         Self::begin(node, raft_id, epoch, vec![raft_id])
     }
 
-    /// A member of a cluster that will be told by the others who they are: it
-    /// waits. `raft_id` is what the cluster gave to it. The records must be
-    /// the first of the log.
+    /// Creates a member that waits to receive the membership from an existing cluster. `raft_id` is
+    /// the ID that the cluster assigned. The returned records must be the first in the log.
     ///
     /// # Errors
-    /// When the library refuses its configuration.
+    /// Fails if `raft` rejects the configuration.
     pub fn join(
         node: NodeId,
         raft_id: u64,
@@ -47,11 +47,11 @@ impl Consensus {
         Ok((consensus, vec![identity]))
     }
 
-    /// From the records of a log; with the tables of its snapshot and the
-    /// index that they are of. `None`: the log is empty.
+    /// Recovers a member from its log records. Also returns the state in the log's snapshot, if
+    /// any. Returns `None` if the log is empty.
     ///
     /// # Errors
-    /// What makes no sense, in words.
+    /// Fails if the records are inconsistent.
     #[allow(clippy::type_complexity, reason = "one caller takes it apart at once")]
     pub fn recover(
         records: Vec<Record>,
@@ -78,12 +78,12 @@ impl Consensus {
         Ok(Some((consensus, snapshot)))
     }
 
-    /// `init --force-new-cluster`: this member becomes the only one and keeps
-    /// everything in its log, agreed upon or not. The others must never be let
-    /// in again under their old ids. The records go behind those in the log.
+    /// Implements `init --force-new-cluster`: makes this member the only one and keeps its entire
+    /// log, committed or not. The other members must never rejoin under their old IDs. Append the
+    /// returned records to the log.
     ///
     /// # Errors
-    /// When the library refuses its configuration.
+    /// Fails if `raft` rejects the configuration.
     pub fn force_alone(self) -> Result<(Self, Vec<Record>), raft::Error> {
         let Self {
             node,
@@ -118,8 +118,8 @@ impl Consensus {
             min_election_tick: *ELECTION_TICKS.start(),
             max_election_tick: *ELECTION_TICKS.end() + 1,
             applied,
-            // A leader asks before it disturbs, and steps down when it is cut
-            // off: a lone board must not unseat a working majority.
+            // Pre-vote keeps an isolated node from deposing a working leader. Check-quorum makes an
+            // isolated leader step down.
             pre_vote: true,
             check_quorum: true,
             max_size_per_msg: 1 << 20,
@@ -133,7 +133,8 @@ impl Consensus {
         if is_sole {
             let term = raw.raft.term;
             if term > 0 {
-                // Another life of it may count from the same term.
+                // Add a random offset, because another incarnation may have started from the same
+                // term.
                 raw.raft.become_follower(term + (epoch & 0xffff), 0);
             }
             raw.campaign()?;

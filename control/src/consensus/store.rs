@@ -1,33 +1,33 @@
-//! The log in memory, as the consensus library reads it.
+//! The in-memory Raft log, which implements `Storage` for the `raft` crate.
 //!
-//! **Invariant:** entries are without gaps from `base + 1`, and nothing behind
-//! what is applied is dropped.
+//! Invariant: entries are contiguous from `base_index + 1`, and no unapplied entry is compacted
+//! away.
 
 use super::record::{Members, Record};
 use raft::prelude::*;
 use raft::{Error, GetEntriesContext, RaftState, Result, StorageError};
 use std::cell::Cell;
 
-/// Entries that are kept in memory behind a snapshot, so that a follower that
-/// is a little late needs no snapshot: Docker's `LogEntriesForSlowFollowers`.
+/// Entries kept in memory before the snapshot index, so that a slightly lagging follower needs no
+/// snapshot. Docker calls this `LogEntriesForSlowFollowers`.
 const KEPT_ENTRIES: u64 = 500;
 
-/// The log since some time before the last snapshot.
+/// The log, starting some entries before the last snapshot.
 pub(super) struct Store {
     hard: HardState,
     members: Members,
-    /// `members` is as of this index.
+    /// The index at which `members` took effect.
     members_index: u64,
-    /// Entries up to here do not say who takes part.
+    /// The membership cannot be derived from the entries up to this index.
     floor: u64,
-    /// What the log on disk begins with.
+    /// Index of the snapshot that the on-disk log starts with.
     snapshot_index: u64,
     snapshot_state: Vec<u8>,
-    /// The entry before the first one in memory.
+    /// Index of the entry before the first one in memory.
     base_index: u64,
     base_term: u64,
     entries: Vec<Entry>,
-    /// For members that are too late for entries.
+    /// The snapshot for members that lag too far to catch up from entries.
     offer: Option<Snapshot>,
     is_offer_wanted: Cell<bool>,
 }
@@ -41,7 +41,7 @@ impl Store {
                 learners: Vec::new(),
             },
             members_index: 0,
-            // The first voters are in no entry.
+            // No entry records the initial voters.
             floor: 1,
             snapshot_index: 0,
             snapshot_state: Vec::new(),
@@ -53,7 +53,7 @@ impl Store {
         }
     }
 
-    /// Takes in one record of a log that is read back.
+    /// Applies one record during recovery.
     pub(super) fn replay(&mut self, record: Record) -> std::result::Result<(), String> {
         match record {
             Record::Identity { .. } => return Err("it has two identities".into()),
@@ -107,13 +107,14 @@ impl Store {
         Ok(())
     }
 
-    /// After the last record: what a torn tail took with it is forgotten.
+    /// Finishes recovery. Clamps the commit index to the log, whose tail a torn write may have
+    /// removed.
     pub(super) fn replayed(&mut self) {
         let (first, last) = (self.snapshot_index, self.last());
         self.hard.commit = self.hard.commit.clamp(first, last.max(first));
     }
 
-    /// Nothing but a snapshot's place is left.
+    /// Discards all entries and restarts the log at a snapshot's index and term.
     pub(super) fn restore(&mut self, index: u64, term: u64, members: Members) {
         self.set_members(index, members);
         self.snapshot_index = index;
@@ -124,7 +125,7 @@ impl Store {
         self.offer = None;
     }
 
-    /// Entries of the same index and later ones are replaced.
+    /// Appends `entries`, replacing those with the same or a higher index.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         let keep = first.index.saturating_sub(self.base_index + 1);
@@ -143,8 +144,8 @@ impl Store {
         self.members_index = index;
     }
 
-    /// This member is the only one, after everything in the log; nobody can
-    /// learn that from the entries.
+    /// Makes this member the only one, as of the last entry. No entry records this change, so new
+    /// members need a snapshot.
     pub(super) fn force_alone(&mut self, raft_id: u64, term: u64) {
         let members = Members {
             voters: vec![raft_id],
@@ -157,7 +158,7 @@ impl Store {
         self.offer = None;
     }
 
-    /// The tables as they are after entry `index` begin the log on disk.
+    /// Moves the snapshot index to `index` and drops older entries, except the last `KEPT_ENTRIES`.
     pub(super) fn compact(&mut self, index: u64) {
         self.snapshot_index = index.max(self.snapshot_index);
         let base = self.snapshot_index.saturating_sub(KEPT_ENTRIES);
@@ -169,8 +170,7 @@ impl Store {
         }
     }
 
-    /// Hard state, members and entries, as a log would have them behind its
-    /// snapshot.
+    /// Returns the records that follow the snapshot on disk: members, hard state and entries.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let kept = (self.snapshot_index - self.base_index) as usize;
         let entries = self.entries.iter().skip(kept).map(record);
@@ -196,12 +196,12 @@ impl Store {
         }
     }
 
-    /// The tables of the snapshot that was read back, once.
+    /// Takes the state of the recovered snapshot. Call this only once.
     pub(super) fn take_snapshot_state(&mut self) -> Option<Vec<u8>> {
         (self.snapshot_index > 0).then(|| std::mem::take(&mut self.snapshot_state))
     }
 
-    /// The tables after `index`, for members that are too late for entries.
+    /// Stores the state after `index` as the snapshot for lagging members.
     pub(super) fn offer(&mut self, index: u64, state: Vec<u8>) {
         let mut snapshot = Snapshot {
             data: state,
@@ -241,7 +241,7 @@ impl Store {
         self.last() - self.snapshot_index
     }
 
-    /// Entries since the snapshot that carry something.
+    /// Returns the non-empty normal entries since the snapshot.
     pub(super) fn log(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let normal = self.entries.iter().filter(|entry| {
             entry.entry_type == EntryType::EntryNormal as i32 && entry.index > self.snapshot_index
@@ -255,7 +255,7 @@ impl Store {
         self.base_index + self.entries.len() as u64
     }
 
-    /// `None`: it is not in memory.
+    /// Returns the term of an entry, or `None` if it is not in memory.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.base_index {
             return Some(self.base_term);
@@ -288,7 +288,7 @@ impl Storage for Store {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        // Only entries that are to be sent may come later.
+        // `raft` allows an asynchronous fetch only for entries that it sends to a peer.
         let is_for_another = context.can_async();
         if low <= self.base_index || (is_for_another && low <= self.floor) {
             return Err(Error::Store(StorageError::Compacted));
@@ -331,7 +331,7 @@ impl Storage for Store {
     }
 }
 
-/// An entry as it is written.
+/// Converts an entry to its log record.
 pub(super) fn record(entry: &Entry) -> Record {
     Record::Entry {
         kind: entry.entry_type,

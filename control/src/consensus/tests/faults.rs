@@ -1,12 +1,11 @@
-//! Random faults from seeds, and a few on purpose.
+//! Fault injection tests: seeded random faults and some specific scenarios.
 
 use super::world::World;
 
-/// Clusters with random faults, of each kind: some seconds' worth. Four hundred
-/// of each have passed.
+/// Seeds per randomized test, chosen to run in a few seconds. Each test has passed with 400.
 const SEEDS: u64 = 30;
 
-/// One random misfortune or its end.
+/// Injects or heals one random fault, or triggers a compaction, transfer or read.
 fn disturb(world: &mut World, ids: &[u64]) {
     let id = ids[world.random.below(ids.len())];
     let other = ids[world.random.below(ids.len())];
@@ -15,7 +14,7 @@ fn disturb(world: &mut World, ids: &[u64]) {
             world.cut.insert((id, other));
         }
         1 => {
-            // Alone on one side.
+            // Isolate the member from all others.
             for peer in ids.iter().filter(|peer| **peer != id) {
                 world.cut.insert((*peer, id));
                 world.cut.insert((id, *peer));
@@ -63,7 +62,7 @@ fn storm(world: &mut World, ids: &[u64], ticks: usize) {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_in_a_storm() {
+fn random_faults_lose_no_acknowledged_entry() {
     let (mut acked, mut read) = (0, 0);
     for seed in 0..SEEDS {
         let count = 3 + 2 * (seed % 2);
@@ -82,7 +81,7 @@ fn nothing_acknowledged_is_lost_in_a_storm() {
 }
 
 #[test]
-fn a_seed_runs_the_same_way_twice() {
+fn the_simulation_is_deterministic_for_a_seed() {
     let run = || {
         let mut world = World::of(9, 3);
         storm(&mut world, &[1, 2, 3], 300);
@@ -94,7 +93,7 @@ fn a_seed_runs_the_same_way_twice() {
 }
 
 #[test]
-fn an_old_or_empty_disk_heals_and_forgets_nothing() {
+fn a_member_with_a_restored_or_wiped_disk_recovers_without_data_loss() {
     for seed in 0..SEEDS {
         let mut world = World::of(1000 + seed, 3 + 2 * (seed % 2));
         let ids: Vec<u64> = world.members.keys().copied().collect();
@@ -109,7 +108,7 @@ fn an_old_or_empty_disk_heals_and_forgets_nothing() {
                     world.start(*id);
                 }
             }
-            // It goes down with what it promised still fresh.
+            // Crash it right after it has acknowledged new entries.
             for _ in 0..world.random.below(12) {
                 world.propose();
                 world.tick();
@@ -132,10 +131,10 @@ fn an_old_or_empty_disk_heals_and_forgets_nothing() {
 }
 
 #[test]
-fn an_old_disk_votes_once_even_when_others_are_out_of_reach() {
+fn a_restored_member_never_votes_twice_even_with_unreachable_peers() {
     for seed in 0..SEEDS {
         let mut world = World::of(2000 + seed, 3);
-        // What only it and one that burnt had is lost: that is the limit.
+        // Known limit: entries held only by the restored member and a failed one are lost.
         world.is_agreement_checked = false;
         let ids = [1, 2, 3];
         for _ in 0..6 {
@@ -148,11 +147,11 @@ fn an_old_disk_votes_once_even_when_others_are_out_of_reach() {
             storm(&mut world, &ids, 60);
             world.drop_stale();
         }
-        // Even beyond the limit everybody comes to the same again.
+        // The members must converge even after that loss.
         world.acked.clear();
         world.cut.clear();
         for _ in 0..200 {
-            // Two histories show when both go on.
+            // Diverged logs are detected only when they grow.
             world.propose();
             world.tick();
             world.drop_stale();
@@ -162,7 +161,7 @@ fn an_old_disk_votes_once_even_when_others_are_out_of_reach() {
 }
 
 #[test]
-fn members_come_and_go_in_a_storm() {
+fn membership_changes_succeed_under_random_faults() {
     for seed in 0..SEEDS {
         let mut world = World::of(3000 + seed, 3);
         for id in 4..8 {
@@ -199,7 +198,7 @@ fn members_come_and_go_in_a_storm() {
 }
 
 #[test]
-fn a_late_member_gets_a_snapshot() {
+fn a_lagging_member_gets_a_snapshot() {
     let mut world = World::of(1, 3);
     world.crash(3);
     for _ in 0..600 {
@@ -212,7 +211,7 @@ fn a_late_member_gets_a_snapshot() {
     world.start(3);
     world.heal();
     assert_eq!(world.snapshots_taken, taken + 1);
-    // Once its disk has that, and a little late, it needs none.
+    // Once the snapshot is persisted, a small lag needs no further one.
     assert!(world.run_until(10, |world| world.has_written(3)));
     world.crash(3);
     for _ in 0..20 {
@@ -249,9 +248,9 @@ fn a_flapping_member_does_not_depose_the_leader() {
     assert_eq!(world.consensus(leader).term(), term);
 }
 
-/// All boards take in an image, and their cards have time for nothing else.
+/// Simulates all nodes pulling an image, which saturates their disks.
 #[test]
-fn slow_disks_cost_no_leader_its_lead() {
+fn slow_disks_do_not_depose_the_leader() {
     let mut world = World::of(8, 3);
     let leader = world.leader().unwrap();
     let term = world.consensus(leader).term();
@@ -299,7 +298,7 @@ fn a_leader_without_its_quorum_steps_down() {
 }
 
 #[test]
-fn the_lead_is_handed_over_at_once() {
+fn leadership_transfer_completes_within_12_ticks() {
     let mut world = World::of(4, 5);
     for _ in 0..10 {
         world.propose();
@@ -314,7 +313,7 @@ fn the_lead_is_handed_over_at_once() {
 }
 
 #[test]
-fn all_come_back_after_a_power_cut() {
+fn the_cluster_recovers_after_all_members_crash() {
     for seed in 0..SEEDS {
         let mut world = World::of(seed, 5);
         for _ in 0..10 {
@@ -348,7 +347,7 @@ fn one_of_three_restarts_while_another_is_off() {
 }
 
 #[test]
-fn a_lone_voter_of_yesterday_learns_that_it_is_stale() {
+fn a_member_restored_from_a_single_voter_image_detects_that_it_is_stale() {
     let mut world = World::new(6);
     world.propose();
     world.save_image(1);
@@ -371,7 +370,7 @@ fn a_lone_voter_of_yesterday_learns_that_it_is_stale() {
 }
 
 #[test]
-fn a_survivor_goes_on_alone_and_takes_in_others() {
+fn a_survivor_can_force_a_new_cluster_and_add_members() {
     let mut world = World::of(7, 3);
     for _ in 0..5 {
         world.propose();
@@ -393,7 +392,7 @@ fn a_survivor_goes_on_alone_and_takes_in_others() {
     world.crash(3);
     world.start(3);
     assert!(world.run_until(5, |world| world.leader() == Some(3)));
-    // The others come back and may say what they like.
+    // The old members return, and their messages must have no effect.
     world.start(1);
     world.start(2);
     for _ in 0..100 {

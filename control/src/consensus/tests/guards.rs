@@ -1,12 +1,12 @@
-//! What would make the library panic is refused: each row of the guard's
-//! table, and noise.
+//! Tests that messages that would make `raft` panic are rejected: each row of the table in `guard`,
+//! and random input.
 
 use super::super::*;
 use super::world::World;
 
 type Forge = fn(&mut Message);
 
-/// What is wrong with it, the kind, and how it is made so.
+/// Invalid messages: a description, the message type, and a function that corrupts the message.
 const FORGED: &[(&str, MessageType, Forge)] = &[
     ("a kind that does not exist", MessageType::MsgAppend, |m| {
         m.msg_type = 99
@@ -96,7 +96,7 @@ fn snapshot(voters: &[u64], learners: &[u64]) -> Option<Snapshot> {
     Some(snapshot)
 }
 
-/// From a member to another, between the right lives.
+/// Wraps `message` in an envelope with the current incarnations of both members.
 fn sealed(world: &mut World, from: u64, to: u64, message: &Message) -> Vec<u8> {
     let envelope = Envelope::Raft {
         from: world.consensus(from).greeter.life(),
@@ -106,7 +106,7 @@ fn sealed(world: &mut World, from: u64, to: u64, message: &Message) -> Vec<u8> {
     encode(&envelope)
 }
 
-/// A message that would be taken, but for its kind.
+/// Returns a message of type `kind` whose other fields are valid.
 fn plain(world: &mut World, from: u64, to: u64, kind: MessageType) -> Message {
     let log = &world.consensus(to).raw.raft.raft_log;
     let (index, log_term) = (log.last_index(), log.last_term());
@@ -133,7 +133,7 @@ fn settled(seed: u64) -> (World, u64, u64) {
 }
 
 #[test]
-fn what_would_make_the_library_panic_is_refused() {
+fn rejects_messages_that_would_make_raft_panic() {
     let (mut world, leader, follower) = settled(1);
     for (what, kind, forge) in FORGED {
         let mut message = plain(&mut world, leader, follower, *kind);
@@ -150,7 +150,7 @@ fn what_would_make_the_library_panic_is_refused() {
 }
 
 #[test]
-fn a_leader_believes_no_answer_about_what_it_does_not_have() {
+fn a_leader_rejects_append_responses_beyond_its_log() {
     let (mut world, leader, follower) = settled(2);
     let forged: &[Forge] = &[
         |m| m.index = 1 << 40,
@@ -170,9 +170,9 @@ fn a_leader_believes_no_answer_about_what_it_does_not_have() {
     world.heal();
 }
 
-/// The library's #557: a late rejection took it back behind what is matched.
+/// In the `raft` crate, a late rejection moves the next index below the match index.
 #[test]
-fn a_late_rejection_does_not_take_the_leader_back() {
+fn a_late_rejection_keeps_next_index_above_match_index() {
     let (mut world, leader, follower) = settled(3);
     world.consensus(leader).unreachable(follower);
     let matched = world.consensus(leader).progress(follower).unwrap().matched;
@@ -191,10 +191,10 @@ fn a_late_rejection_does_not_take_the_leader_back() {
     world.heal();
 }
 
-/// The library's #530: who has membership changes to take in, however many
-/// entries lie before them, does not call an election.
+/// Covers a `raft` bug: a member with an unapplied membership change must not campaign, however
+/// many entries precede the change.
 #[test]
-fn nobody_calls_an_election_with_a_membership_change_to_take_in() {
+fn no_member_campaigns_with_an_unapplied_membership_change() {
     let mut world = World::of(4, 3);
     let leader = world.leader().unwrap();
     assert!(world.run_until(20, |world| {
@@ -218,13 +218,12 @@ fn nobody_calls_an_election_with_a_membership_change_to_take_in() {
     }
 }
 
-/// The library's #543, and an assertion of its own: votes that nobody asked
-/// for, while entries are not durable.
+/// Covers a bug and an assertion in `raft`: unsolicited votes arrive while entries are not durable.
 #[test]
-fn nobody_leads_on_entries_that_are_not_durable() {
+fn no_member_becomes_leader_with_unpersisted_entries() {
     let (mut world, leader, follower) = settled(5);
     let third = 6 - leader - follower;
-    // The follower takes an entry and is asked to lead before it is durable.
+    // The follower receives an entry and then a leadership transfer before the entry is durable.
     let mut message = plain(&mut world, leader, follower, MessageType::MsgAppend);
     message.entries = vec![entry(message.term, message.index + 1)];
     message.commit = message.index + 1;
@@ -252,7 +251,7 @@ fn nobody_leads_on_entries_that_are_not_durable() {
 }
 
 #[test]
-fn noise_is_refused_or_dropped_and_never_a_panic() {
+fn random_messages_never_cause_a_panic() {
     for seed in 0..20 {
         let (mut world, leader, follower) = settled(100 + seed);
         for _ in 0..300 {
@@ -294,7 +293,7 @@ fn noise_is_refused_or_dropped_and_never_a_panic() {
 }
 
 #[test]
-fn members_that_are_gone_make_room_for_others() {
+fn removed_members_free_their_slots_in_the_peer_table() {
     let mut world = World::of(6, 1);
     world.delay = 1;
     for id in 2..100 {
@@ -310,7 +309,7 @@ fn members_that_are_gone_make_room_for_others() {
 }
 
 #[test]
-fn a_greeting_from_the_end_of_numbers_binds_nobody() {
+fn rejects_a_handshake_with_out_of_range_values() {
     type Spoil = fn(&mut Standing);
     let spoils: [Spoil; 4] = [
         |of| of.term = u64::MAX,

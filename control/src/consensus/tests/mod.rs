@@ -1,4 +1,4 @@
-//! One member alone; what several do is in `faults`.
+//! Tests of a single member. Tests with several members are in `faults`.
 
 mod faults;
 mod guards;
@@ -7,7 +7,8 @@ mod world;
 use super::*;
 use std::collections::BTreeMap;
 
-/// Everything it wants written, taken as durable at once.
+/// Processes all readies, reports their records as durable at once, and returns the committed
+/// entries.
 fn settle(consensus: &mut Consensus, log: &mut Vec<Record>) -> Vec<Committed> {
     let mut committed = Vec::new();
     while let Some(ready) = consensus.ready() {
@@ -18,7 +19,7 @@ fn settle(consensus: &mut Consensus, log: &mut Vec<Record>) -> Vec<Committed> {
     committed
 }
 
-/// The kinds of `records` and how many there are of each.
+/// Counts `records` by kind.
 fn census(records: &[Record]) -> BTreeMap<&'static str, usize> {
     let mut census = BTreeMap::new();
     for record in records {
@@ -70,7 +71,7 @@ fn ticks_of_an_idle_manager_write_nothing() {
 }
 
 #[test]
-fn a_restart_gives_out_the_log_again() {
+fn a_restart_replays_the_committed_entries() {
     let (mut consensus, mut log) = alone();
     for text in ["a", "b", "c"] {
         consensus.propose(text.into()).unwrap();
