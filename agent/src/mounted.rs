@@ -1,7 +1,7 @@
-//! Tells whether the disk that a path belongs on is mounted.
+//! Checks whether the disk that should hold a path is mounted.
 //!
-//! Without its disk, a mount point is an empty directory on the SD card. A container
-//! would start on it, and its data would vanish under the later mount.
+//! Without its disk, a mount point is an empty directory on the SD card. A container would start on
+//! it, and a later mount would hide its data.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

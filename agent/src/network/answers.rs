@@ -1,18 +1,17 @@
-//! Who asks for the MAC address of somebody behind another node is answered
-//! here, as a VXLAN device does it by itself. Pure.
+//! Proxy ARP and NDP for containers on other nodes, as a VXLAN device does in the kernel. Parses
+//! requests and builds replies. No I/O.
 //!
-//! Owns the reading and writing of ARP and of IPv6 neighbour discovery.
-//! Invariant: neither ever leaves the node, nor is it taken from another one:
-//! nobody speaks for an address but the cluster's routes.
+//! Invariant: ARP and NDP packets never leave the node and are never accepted from another node.
+//! Only the cluster's routes determine which MAC address an IP address has.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Bytes of two MAC addresses and a kind.
+/// The Ethernet header size: two MAC addresses and the EtherType.
 pub(super) const ETHERNET: usize = 14;
 const KIND_ARP: [u8; 2] = [0x08, 0x06];
 const KIND_V6: [u8; 2] = [0x86, 0xdd];
 
-/// Ethernet, IPv4, their addresses' lengths; and what follows in a request.
+/// The fixed start of an ARP packet: Ethernet, IPv4 and their address lengths. The opcode follows.
 const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const ARP_REQUEST: [u8; 2] = [0, 1];
 const ARP_REPLY: [u8; 2] = [0, 2];
@@ -20,39 +19,39 @@ const ARP_REPLY: [u8; 2] = [0, 2];
 /// Bytes of an IPv6 header.
 const V6: usize = 40;
 const V6_ICMP: u8 = 58;
-/// What no router has let pass.
+/// The hop limit of a packet that has not crossed a router.
 const HOPS_NEAR: u8 = 255;
-/// ICMPv6's kinds between neighbours: routers' and hosts', and redirects.
+/// The ICMPv6 types of NDP: router and neighbour solicitation and advertisement, and redirect.
 const NEIGHBOURS: std::ops::RangeInclusive<u8> = 133..=137;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// It was asked for, and replaces what was known.
+/// The Solicited and Override flags of a neighbour advertisement.
 const SOLICITED_OVERRIDE: u8 = 0x60;
-/// The option with the sender's own address; the other with the target's.
+/// The type and length of the Target Link-Layer Address option.
 const TARGET_ADDRESS: [u8; 2] = [2, 1];
-/// Bytes of a solicitation up to its options, and of an answer with its one.
+/// The size in bytes of a solicitation without options, and of an advertisement with one option.
 const SOLICITED: usize = 24;
 const ADVERTISED: usize = 32;
 
-/// What neighbours say to each other about addresses.
+/// An ARP or NDP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Talk<'a> {
-    /// A question for an address.
+    /// An ARP request or neighbour solicitation.
     Question(Question<'a>),
-    /// Anything else of that kind.
+    /// Any other ARP or NDP packet.
     Other,
 }
 
-/// Who has an address?
+/// A request for the MAC address of `wanted`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Question<'a> {
     pub(super) wanted: IpAddr,
-    /// Whoever asks, as its question says.
+    /// The sender's IP address, as given in the request.
     ip: IpAddr,
     mac: &'a [u8],
 }
 
-/// `None`: the frame is for somebody, and no talk between neighbours.
+/// Parses an ARP or NDP frame. Returns `None` for any other frame.
 pub(super) fn read(frame: &[u8]) -> Option<Talk<'_>> {
     let kind = frame.get(12..ETHERNET)?;
     let mac = frame.get(6..12)?;
@@ -84,7 +83,7 @@ fn solicitation<'a>(packet: &[u8], message: &[u8], mac: &'a [u8]) -> Option<Ques
     let is_near = *packet.get(7)? == HOPS_NEAR;
     let is_asked = *message.first()? == SOLICITATION && *message.get(1)? == 0;
     let ip = v6(packet.get(8..24)?)?;
-    // Who has no address yet asks whether it may have that one.
+    // An unspecified source address means duplicate address detection.
     let is_somebody = !ip.is_unspecified();
     Some(Question {
         wanted: v6(message.get(8..SOLICITED)?)?,
@@ -95,7 +94,7 @@ fn solicitation<'a>(packet: &[u8], message: &[u8], mac: &'a [u8]) -> Option<Ques
 }
 
 impl Question<'_> {
-    /// The frame that answers: `mac` has what was asked for.
+    /// Builds the reply frame that maps the requested address to `mac`.
     pub(super) fn answer(&self, mac: [u8; 6]) -> Vec<u8> {
         let mut frame = Vec::with_capacity(ETHERNET + V6 + ADVERTISED);
         frame.extend(self.mac);
@@ -114,7 +113,7 @@ impl Question<'_> {
                 frame.extend(KIND_V6);
                 frame.extend(advertisement(wanted, ip, mac));
             }
-            // A question is of one family.
+            // Both addresses of a request are always of the same family.
             _ => frame.clear(),
         }
         frame
@@ -129,7 +128,7 @@ fn advertisement(wanted: Ipv6Addr, to: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
     message.extend(wanted.octets());
     message.extend(TARGET_ADDRESS);
     message.extend(mac);
-    // Both addresses, the length and the kind count, too.
+    // The checksum covers the pseudo-header: both addresses, length and next header.
     let counted = packet.iter().skip(8).chain(&message);
     let sum = sum(counted.copied()) + ADVERTISED as u32 + u32::from(V6_ICMP);
     let sum = (sum & 0xffff) + (sum >> 16);
@@ -139,7 +138,7 @@ fn advertisement(wanted: Ipv6Addr, to: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
     packet
 }
 
-/// Of big-endian words, as many as fit a packet.
+/// Sums big-endian 16-bit words. One packet cannot overflow the result.
 fn sum(bytes: impl Iterator<Item = u8>) -> u32 {
     let shifted = bytes.enumerate().map(|(at, byte)| match at % 2 {
         0 => u32::from(byte) << 8,
@@ -172,7 +171,7 @@ mod tests {
         frame
     }
 
-    /// As a Linux kernel sent it: fd00:6::5 asks for fd00:6::6.
+    /// A solicitation as sent by Linux, from fd00:6::5 for fd00:6::6.
     fn solicited() -> Vec<u8> {
         let mut frame = vec![0x33, 0x33, 0xff, 0, 0, 6];
         frame.extend(ASKER);
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_answered() {
+    fn replies_to_an_arp_request() {
         let frame = request();
         let asked = question(&frame);
         assert_eq!(asked.wanted, IpAddr::from([10, 0, 1, 6]));
@@ -210,14 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_in_ipv6() {
+    fn replies_to_a_neighbour_solicitation() {
         let frame = solicited();
         let asked = question(&frame);
         assert_eq!(asked.wanted, "fd00:6::6".parse::<IpAddr>().unwrap());
         let answer = asked.answer(WANTED);
         assert_eq!(answer.len(), ETHERNET + V6 + ADVERTISED);
         assert_eq!(read(&answer), Some(Talk::Other));
-        // With its checksum in place the sum of it all is all ones.
+        // With a correct checksum, the one's complement sum is all ones.
         let whole = sum(answer[ETHERNET + 8..].iter().copied()) + 32 + 58;
         let whole = (whole & 0xffff) + (whole >> 16);
         assert_eq!((whole & 0xffff) + (whole >> 16), 0xffff);
@@ -227,10 +226,10 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_left_alone() {
+    fn ignores_other_and_truncated_frames() {
         for whole in [request(), solicited()] {
             for end in 0..whole.len() {
-                // What is cut short asks nothing but what is still there.
+                // A truncated frame that still parses must yield the same request.
                 if let Some(Talk::Question(asked)) = read(&whole[..end]) {
                     assert_eq!(asked, question(&whole));
                 }

@@ -1,58 +1,58 @@
-//! What a container asks of the network, and what it got.
+//! A container's requested network configuration, and the result of attaching it.
 //!
-//! Both are plain data that the executor keeps in the container's record: the
-//! record is the only place where an address is written down, and after an
-//! agent's restart `adopt` rebuilds every other table from it.
+//! Both are plain data that the executor stores in the container's record. That record is the only
+//! place where an address is persisted. After an agent restart, `adopt` rebuilds all other tables
+//! from it.
 
 use serde::{Deserialize, Serialize};
 use skep_control::model::{EndpointSettings, PortBinding};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The network half of a container, as the user wished it.
+/// A container's network configuration, as requested by the user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Attach {
     /// The container's full id.
     pub(crate) container: String,
-    /// Its name, without Docker's slash.
+    /// The container's name, without Docker's leading slash.
     pub(crate) name: String,
     pub(crate) hostname: String,
     pub(crate) domainname: String,
     /// `HostConfig.NetworkMode`: empty, `default`, `bridge`, `host`, `none`,
     /// `container:ID` (a full id), or a network's name or id.
     pub(crate) mode: String,
-    /// Network name or id → the wish. The network that `mode` names need not
-    /// be here.
+    /// The requested endpoint settings by network name or ID. The network named by `mode` need not
+    /// be listed.
     pub(crate) endpoints: BTreeMap<String, EndpointSettings>,
-    /// `HostConfig.PortBindings`: `80/tcp` → where it is published.
+    /// `HostConfig.PortBindings`: the host bindings of each port, such as `80/tcp`.
     pub(crate) ports: BTreeMap<String, Vec<PortBinding>>,
     /// `Config.ExposedPorts`: `80/tcp` or `8000-8010/udp`.
     pub(crate) exposed: Vec<String>,
-    /// `-P`: every exposed port gets a port of the host.
+    /// `-P`: publishes every exposed port on a host port.
     pub(crate) publish_all: bool,
-    /// Empty: the node's.
+    /// The DNS servers. If empty, the node's servers are used.
     pub(crate) dns: Vec<String>,
     pub(crate) dns_options: Vec<String>,
     pub(crate) dns_search: Vec<String>,
-    /// It runs a service's task: the service has its names.
+    /// The container runs a service task, so its DNS names come from the service.
     pub(crate) is_task: bool,
-    /// `name:ip`; `host-gateway` as the ip is the bridge's own address.
+    /// Entries of the form `name:ip`. The IP `host-gateway` stands for the bridge's address.
     pub(crate) extra_hosts: Vec<String>,
-    /// `ID:ALIAS`, by full ids: whom it knows by name on the default bridge.
+    /// Legacy links on the default bridge, as `ID:ALIAS` with full container IDs.
     pub(crate) links: Vec<String>,
 }
 
-/// What the container got: the namespace is ready, with addresses, routes and
-/// ports, before its first process runs.
+/// The result of attaching a container. The namespace has its addresses, routes and ports before
+/// the container's first process runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Sandbox {
-    /// The network namespace to join; `None`: the node's own.
+    /// The network namespace to join. `None` means the host's namespace.
     pub(crate) netns: Option<PathBuf>,
-    /// Docker's `SandboxID`; empty where the namespace is another's.
+    /// Docker's `SandboxID`. Empty if the namespace belongs to another container.
     pub(crate) id: String,
-    /// Network name → the endpoint, every address filled in.
+    /// The endpoints by network name, with all addresses assigned.
     pub(crate) endpoints: BTreeMap<String, EndpointSettings>,
     /// Exposed and published ports with the host ports that were chosen.
     pub(crate) ports: BTreeMap<String, Vec<PortBinding>>,
@@ -62,7 +62,7 @@ pub(crate) struct Sandbox {
     pub(crate) hosts: String,
 }
 
-/// A container that was alive before the agent started.
+/// A container that was already running when the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Live {

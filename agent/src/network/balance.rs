@@ -1,11 +1,14 @@
-//! What a container's own packet filter is to hold, so that a service's
-//! virtual address leads to its tasks. Pure.
+//! Builds the nftables rules that load-balance service VIPs to tasks inside a container's network
+//! namespace. No I/O.
 //!
-//! Invariants: one table a network, the same for each container on it; the
-//! caller's own flows only (hook `output`), by address alone, so that every
-//! protocol and `ping` get there; a virtual address that leads nowhere is
-//! refused at once. A task that is led to itself needs nothing more: its
-//! packets never leave its loopback, and come from its own address.
+//! Invariants:
+//! - There is one table per network, identical for every container on it.
+//! - The rules apply only to the container's outgoing flows (hook `output`). They match on address
+//!   alone, so every protocol works, including `ping`.
+//! - Connections to a VIP without backends are rejected immediately.
+//!
+//! A task that is balanced to itself needs no hairpin rule: its packets stay on loopback and come
+//! from its own address.
 
 use super::nft::{Chain, ChainType, Expression, Family, Hook, Protocol, Ruleset, TABLE};
 use super::rules::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base, single};
@@ -13,17 +16,17 @@ use super::services::Place;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Longest id prefix in a table's name: enough to tell networks apart.
+/// The length of the network ID prefix in a table name, enough to be unique.
 const ID_LENGTH: usize = 12;
 
 /// Prefix of the tables' names.
 pub(super) const TABLE_PREFIX: &str = "to-";
 
-/// Virtual address → who answers for it; none: nobody does.
+/// The backends of each VIP. The list may be empty.
 pub(super) type Led = BTreeMap<IpAddr, Vec<IpAddr>>;
 
-/// Network id → its virtual addresses. `gone` are led to no more; `local` are
-/// the addresses of this node's own containers.
+/// Returns the VIP backends by network ID. Addresses in `gone` are excluded. `local` holds the
+/// addresses of this node's containers.
 pub(super) fn led(
     places: &[Place],
     gone: &BTreeSet<IpAddr>,
@@ -53,7 +56,7 @@ pub(super) fn table_name(network: &str) -> String {
     format!("{TABLE}-{TABLE_PREFIX}{id}")
 }
 
-/// What the table of one network holds.
+/// Builds the ruleset for one network's table.
 pub(super) fn table(led: &Led) -> Ruleset {
     let mut leading = Vec::new();
     let mut refusing = Vec::new();
@@ -86,7 +89,7 @@ pub(super) fn table(led: &Led) -> Ruleset {
     );
     let mut chains: Vec<Chain> = vec![lead];
     if !refusing.is_empty() {
-        // Each packet passes here; those of known flows at little cost.
+        // Every packet traverses this chain, so accept established flows first.
         refusing.insert(0, vec![Expression::Established, Expression::Accept]);
         chains.push(base(
             "refuse",
@@ -127,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_virtual_address_leads_to_those_of_its_family_that_are_not_gone() {
+    fn vip_backends_match_its_family_and_exclude_gone_tasks() {
         let gone = BTreeSet::from([ip("10.0.0.7")]);
         let local = BTreeSet::from([ip("10.0.0.5"), ip("10.0.0.7")]);
         let all = led(&[place(false)], &gone, &local);
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_nowhere_is_refused() {
+    fn vip_without_backends_is_rejected() {
         let led = Led::from([
             (ip("10.0.0.2"), vec![ip("10.0.0.5")]),
             (ip("10.0.0.3"), vec![ip("10.0.0.6"), ip("10.0.0.7")]),

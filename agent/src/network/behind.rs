@@ -1,10 +1,10 @@
-//! What becomes of a frame that goes to, or comes from, another node in a
-//! datagram. Pure.
+//! Forwarding decisions for overlay frames that travel between nodes in QUIC datagrams. No I/O.
 //!
-//! Owns the table of who is behind which node on one network, made of the
-//! cluster's routes as a VXLAN device's entries are. Invariants: a frame goes
-//! to one node or to none; a node speaks only for who is behind it, so that a
-//! stolen one cannot speak for others.
+//! Holds one network's table from MAC address to node. Like a VXLAN device's entries, it is built
+//! from the cluster's routes.
+//!
+//! Invariants: a frame goes to at most one node. A node may only send frames from its own
+//! containers' MAC addresses, so a compromised node cannot impersonate others.
 
 use super::answers::{self, Talk};
 use skep_control::model::NodeId;
@@ -13,28 +13,28 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Who is behind which node.
+/// The forwarding table of one overlay network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Behind {
-    /// By MAC address.
+    /// The node that hosts each MAC address.
     nodes: BTreeMap<[u8; 6], Arc<Contact>>,
-    /// Addresses that are asked for here; a VXLAN device beside this one
-    /// answers for its own.
+    /// The addresses for which ARP and NDP requests are answered here. A VXLAN device on the same
+    /// bridge answers for its own.
     macs: BTreeMap<IpAddr, [u8; 6]>,
 }
 
-/// What becomes of a frame.
+/// The forwarding decision for a frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fate<'a> {
     To(&'a Contact),
-    /// It is a question; this is the answer.
+    /// The frame is an ARP or NDP request. Holds the reply.
     Answered(Vec<u8>),
-    /// It is for nobody elsewhere.
+    /// The frame is not for any remote endpoint and is dropped.
     Nowhere,
 }
 
 impl Behind {
-    /// Adds somebody; `is_carried`: frames for it go in datagrams.
+    /// Adds a remote endpoint. `is_carried` means that frames for it are sent in QUIC datagrams.
     pub(super) fn add(&mut self, ip: IpAddr, mac: [u8; 6], node: &Arc<Contact>, is_carried: bool) {
         self.nodes.insert(mac, Arc::clone(node));
         if is_carried {
@@ -42,7 +42,7 @@ impl Behind {
         }
     }
 
-    /// What becomes of a frame that the network's bridge gave away.
+    /// Decides what to do with a frame received from the network's bridge.
     pub(super) fn fate(&self, frame: &[u8]) -> Fate<'_> {
         match answers::read(frame) {
             Some(Talk::Question(question)) => {
@@ -57,8 +57,8 @@ impl Behind {
         }
     }
 
-    /// Whether that node may send this frame: it is for one station, and from
-    /// one that is behind that node.
+    /// Returns whether to accept this frame from `node`. It must be unicast, have a source MAC
+    /// address on that node, and not be ARP or NDP.
     pub(super) fn may_send(&self, node: &NodeId, frame: &[u8]) -> bool {
         let (Some(to), Some(from)) = (mac_at(frame, 0), mac_at(frame, 6)) else {
             return false;
@@ -71,7 +71,7 @@ impl Behind {
 }
 
 fn mac_at(frame: &[u8], at: usize) -> Option<[u8; 6]> {
-    // A header that is not whole is none.
+    // Reject a truncated Ethernet header.
     let header = frame.get(..answers::ETHERNET)?;
     header.get(at..at + 6)?.try_into().ok()
 }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_goes_to_the_node_of_its_addressee() {
+    fn frame_goes_to_the_node_of_its_destination_mac() {
         let table = table();
         let fate = table.fate(&frame("10.0.1.6", "10.0.1.5"));
         assert!(matches!(fate, Fate::To(node) if node.node.as_str() == "two"));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_answered_for_who_is_reached_in_datagrams() {
+    fn answers_arp_only_for_endpoints_reached_over_quic() {
         let table = table();
         let ask = |last: u8| {
             let mut frame = vec![0xff; 6];
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_speaks_only_for_who_is_behind_it() {
+    fn node_may_only_send_from_its_own_mac_addresses() {
         let table = table();
         let own = frame("10.0.1.5", "10.0.1.6");
         assert!(table.may_send(&"two".into(), &own));

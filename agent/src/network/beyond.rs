@@ -1,7 +1,7 @@
-//! How frames leave this node: through VXLAN, or in datagrams.
+//! Chooses the overlay datapath, VXLAN or QUIC datagrams, and its MTU.
 //!
-//! Invariant: of an encrypted network none ever leaves through VXLAN; of the
-//! others those do for which both ends have it.
+//! Invariant: frames of an encrypted network never use VXLAN. Other networks use VXLAN when both
+//! nodes support it.
 
 use super::Network;
 use super::core::{Core, warn};
@@ -18,34 +18,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-/// What the ways to other nodes have in common.
+/// The datapath state shared by all tunnels to other nodes.
 pub(super) struct Beyond {
-    /// The largest packet that gets from here to all others, as of the last look
-    /// at the links; `None`: not known.
+    /// The largest packet in bytes that reaches all other nodes, as of the last link scan. `None`
+    /// if unknown.
     own_link: Option<u32>,
-    /// What the narrowest path to another node carries; `None`: no less than the
-    /// links, as far as is known.
+    /// The smallest path MTU to any other node. `None` if no path is known to be below the link
+    /// MTU.
     pub(super) path: Option<u32>,
-    /// Of the links of all nodes.
+    /// The smallest link MTU of all nodes.
     narrowest: Narrowest<u32>,
-    /// Whether all tunnels are of IPv4; `false` is the narrower.
+    /// Whether all tunnels use IPv4. `false` gives the smaller MTU.
     is_v4: Narrowest<bool>,
-    /// MTU of networks that were told none, as of the last look at the links.
+    /// The default MTU for networks without an explicit one, as of the last link scan.
     mtu: u32,
     mtu_encrypted: u32,
-    /// Why nothing goes through VXLAN here, for people; `None`: it does.
+    /// A human-readable reason why this node cannot use VXLAN. `None` if it can.
     pub(super) no_vxlan: Option<&'static str>,
-    /// An address of this node that a router on the way to others translates:
-    /// it lets in answers alone, and the others' tunnels are none.
+    /// An address of this node that is behind NAT as seen from other nodes. The NAT router only
+    /// admits replies, so it drops their VXLAN packets.
     pub(super) translated: Option<IpAddr>,
-    /// Tunnels would end at that address, as of the last look at the links.
+    /// The local tunnel endpoint is the `translated` address, as of the last link scan.
     is_translated: bool,
     pub(super) ferries: Ferries,
 }
 
 impl Beyond {
-    /// `is_avoided`: the operator wants no VXLAN. A kernel that gets the module
-    /// later is believed at the next start.
+    /// Probes for VXLAN support, unless `is_avoided` (`--no-vxlan`) is set. A kernel module
+    /// installed later is detected at the next start.
     pub(super) fn open(links: &mut Links, is_avoided: bool) -> Result<Self> {
         let no_vxlan = match is_avoided {
             true => Some("so --no-vxlan says"),
@@ -70,7 +70,7 @@ impl Beyond {
         let end = tunnels.here.as_ref().map(|here| here.data_path);
         self.is_translated = end.is_some() && end == self.translated;
         if tunnels.here.is_none() {
-            // The next cluster has other links.
+            // Reset, since the next cluster will have different links.
             self.path = None;
             self.narrowest = Narrowest::default();
             self.is_v4 = Narrowest::default();
@@ -84,7 +84,7 @@ impl Beyond {
         self.mtu_encrypted = mtu_carried(link);
     }
 
-    /// MTU of a network that was told none.
+    /// Returns the default MTU for a network without an explicit one.
     pub(super) fn mtu(&self, shape: &Shape) -> u32 {
         let fits = match shape.is_encrypted {
             true => self.mtu_encrypted,
@@ -92,7 +92,7 @@ impl Beyond {
         };
         let mut subnets = shape.subnets.iter();
         match subnets.any(|of| of.prefix.address.is_ipv6()) {
-            // What does not fit then goes in pieces.
+            // IPv6 has a minimum MTU. Packets too large for the path are fragmented.
             true => fits.max(MTU_MIN),
             false => fits,
         }
@@ -108,7 +108,7 @@ impl Beyond {
             .or_else(|| self.is_translated.then_some(translated))
     }
 
-    /// How much of a network goes in datagrams.
+    /// Returns which part of a network's traffic uses QUIC datagrams.
     pub(super) fn carried(&self, shape: &Shape) -> Carried {
         match shape.is_encrypted || self.lacks_vxlan() {
             true => Carried::All,
@@ -116,7 +116,7 @@ impl Beyond {
         }
     }
 
-    /// What the operator is to know of it.
+    /// Returns a warning for the operator if this node cannot use VXLAN.
     pub(super) fn advice(&self) -> Option<String> {
         let why = self.why_not_vxlan()?;
         Some(format!(
@@ -126,7 +126,8 @@ impl Beyond {
 }
 
 impl Core {
-    /// Kept for the next agent: nobody has told it yet when it makes tunnels.
+    /// Sets the address that is behind NAT. Saves it, because the next agent creates its tunnels
+    /// before it learns the address.
     pub(super) fn set_translated(&mut self, address: Option<IpAddr>) {
         if self.beyond.translated != address {
             self.beyond.translated = address;
@@ -135,7 +136,7 @@ impl Core {
         }
     }
 
-    /// Kept for the next agent, too: to find out again takes a while.
+    /// Updates the path MTU. Saves it for the next agent, because discovery takes a while.
     pub(super) fn set_paths(&mut self, paths: &BTreeMap<IpAddr, u32>) {
         let path = self.tunnels.path(paths);
         if self.beyond.path == path {
@@ -149,7 +150,7 @@ impl Core {
         warn("tunnels", self.reconcile_links());
     }
 
-    /// Closes the devices that are not wanted any more.
+    /// Closes the TAP devices that are no longer needed.
     pub(super) fn disembark(&self, wanted: &[WantedTunnel], realised: &[(String, Shape)]) {
         let carried = wanted.iter().filter(|tunnel| tunnel.vxlan.is_none());
         let carried: BTreeSet<&str> = carried.map(|tunnel| tunnel.network.as_str()).collect();
@@ -161,29 +162,28 @@ impl Core {
 }
 
 impl Network {
-    /// The frames that others bring, and those for others.
+    /// Returns the userspace forwarders that exchange overlay frames with other nodes.
     pub(crate) async fn ferries(&self) -> Ferries {
         self.act(|core| core.beyond.ferries.clone()).await
     }
 
-    /// Whether others must send frames in datagrams.
+    /// Returns whether other nodes must use QUIC datagrams to reach this node.
     pub(crate) async fn lacks_vxlan(&self) -> bool {
         self.act(|core| core.beyond.lacks_vxlan()).await
     }
 
-    /// Which address of this node a router translates on the way to others.
+    /// Sets which of this node's addresses is behind NAT as seen from other nodes.
     pub(crate) async fn set_translated(&self, address: Option<IpAddr>) {
         self.act(move |core| core.set_translated(address)).await;
     }
 
-    /// What is known of narrow paths to other nodes: the bytes of the largest
-    /// packet that gets through, by where they are.
+    /// Sets the discovered path MTUs in bytes, by peer address.
     pub(crate) async fn set_paths(&self, paths: BTreeMap<IpAddr, u32>) {
         self.act(move |core| core.set_paths(&paths)).await;
     }
 
-    /// MTU of the link on which others reach this node's containers, or what a
-    /// narrower path to one of them carries; `None`: not known.
+    /// Returns the MTU of this node's underlay link, or a smaller path MTU to another node. `None`
+    /// if unknown.
     pub(crate) async fn link_mtu(&self) -> Option<u32> {
         self.act(|core| core.beyond.own_link).await
     }

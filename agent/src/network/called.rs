@@ -1,18 +1,20 @@
-//! What this node's containers are called on networks of the cluster, for the
-//! other nodes.
+//! Publishes the DNS names of this node's containers on overlay networks to the other nodes.
 //!
-//! Tasks' names follow from their services, but for chosen hostnames. Invariant:
-//! whoever listens hears of each change, and of several at once a single time.
+//! Task names are derived from their services, so a task is only published if it has a custom
+//! hostname.
+//!
+//! Invariant: the subscriber is notified of every change, but several changes may be coalesced into
+//! one notification.
 
 use super::core::Core;
 use skep_control::model::{ContainerId, ContainerNames, NetworkId};
 use smol::channel::{Receiver, Sender, bounded};
 
-/// Bytes of names that a node tells of: its record has a limit, and what is
-/// beyond is known on this node alone.
+/// The limit on published names, in bytes, because the node's record has a size limit. Further
+/// names resolve only on this node.
 const BYTES_MAX: usize = 64 << 10;
 
-/// What was told last, and who listens.
+/// The last published names and their subscriber.
 #[derive(Default)]
 pub(super) struct Called {
     said: Vec<ContainerNames>,
@@ -20,7 +22,7 @@ pub(super) struct Called {
 }
 
 impl Core {
-    /// All names, now and whenever they change.
+    /// Returns a channel that receives all names now and after every change.
     pub(super) fn listen_to_names(&mut self) -> Receiver<Vec<ContainerNames>> {
         let (to, from) = bounded(1);
         self.called = Called {
@@ -36,7 +38,7 @@ impl Core {
             return;
         };
         let names = self.names();
-        // A message that nobody took yet is replaced.
+        // This replaces a message that has not been received yet.
         if names != self.called.said && listener.force_send(names.clone()).is_ok() {
             self.called.said = names;
         }
@@ -47,7 +49,7 @@ impl Core {
         let mut bytes = 0;
         for (container, attached) in &self.containers {
             let wish = &attached.wish;
-            // By itself it has its short id, which the others know.
+            // The default hostname is the short ID, which other nodes already know.
             if wish.is_task && container.starts_with(&wish.hostname) {
                 continue;
             }
@@ -57,7 +59,7 @@ impl Core {
                     continue;
                 }
                 let called = match wish.is_task {
-                    // An address is called by the first of its names.
+                    // A reverse lookup returns the first name.
                     true => vec![wish.name.clone(), wish.hostname.clone()],
                     false => endpoint.dns_names.clone(),
                 };

@@ -1,10 +1,9 @@
-//! The table of networks: this node's own, on disk, and the cluster's, as last
-//! told.
+//! The catalog of networks: local ones, stored on disk, and swarm ones, as last received.
 //!
-//! Owns names, ids and subnets, and Docker's words for what is refused.
-//! Invariant: no two networks of this node overlap, and the file is written
-//! only when the table of this node's own networks has changed. It does not
-//! know who is on a network.
+//! Validates and assigns names, IDs and subnets, using Docker's error messages. It does not track
+//! which containers are attached.
+//!
+//! Invariants: local networks never overlap, and the file is written only when they change.
 
 use super::nft::Prefix;
 use super::shape::{DEFAULT_BRIDGE, option, subnet, truth};
@@ -19,9 +18,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-/// Names that are always there, with their drivers.
+/// The predefined networks and their drivers.
 const PREDEFINED: [(&str, &str); 3] = [("bridge", "bridge"), ("host", "host"), ("none", "null")];
-/// Docker's built-in pools: block, and the length of what is cut out of it.
+/// Docker's default address pools: each block and the prefix length of its subnets.
 const POOLS: [(&str, u8); 7] = [
     ("172.17.0.0/16", 16),
     ("172.18.0.0/16", 16),
@@ -31,24 +30,24 @@ const POOLS: [(&str, u8); 7] = [
     ("172.28.0.0/14", 16),
     ("192.168.0.0/16", 20),
 ];
-/// Longest name of a link (`IFNAMSIZ` without its zero).
+/// The maximum length of an interface name (`IFNAMSIZ` without the NUL).
 const LINK_NAME_MAX: usize = 15;
 
 pub(super) struct Catalog {
     path: PathBuf,
     pub(super) local: BTreeMap<NetworkId, NetworkRecord>,
-    /// With the settings that this node has for them.
+    /// The swarm's networks, with this node's local settings applied.
     pub(super) cluster: BTreeMap<NetworkId, NetworkRecord>,
 }
 
 impl Catalog {
-    /// Reads the table, and completes it with the predefined networks.
-    /// `occupied`: what the host's routes lead to already.
+    /// Loads the catalog and adds any missing predefined networks. `occupied` holds the prefixes
+    /// that the host already has routes for.
     pub(super) fn open(data_dir: &Path, occupied: &[Prefix], now: WallTime) -> Result<Self> {
         let folder = data_dir.join("node");
         std::fs::create_dir_all(&folder).map_err(|e| disk::failure("create", &folder, &e))?;
         let path = folder.join("networks");
-        // The swarm's tasks need none of these: the node is to start.
+        // Swarm tasks need no local networks, so a damaged file must not prevent startup.
         let records: Option<Vec<NetworkRecord>> =
             disk::read_or_put_aside(&path, "make this node's own networks again")?;
         let records = records.unwrap_or_default();
@@ -120,7 +119,7 @@ impl Catalog {
         disk::write_record(&self.path, &records, Durability::Synced)
     }
 
-    /// The cluster's networks, all of them. Returns whether they changed.
+    /// Replaces all swarm networks. Returns whether they changed.
     pub(super) fn set_cluster(&mut self, networks: Vec<NetworkRecord>) -> bool {
         let cluster = networks.into_iter().map(|n| (n.id.clone(), n)).collect();
         let before = std::mem::replace(&mut self.cluster, cluster);
@@ -137,7 +136,7 @@ impl Catalog {
         self.local.get(&id).or_else(|| self.cluster.get(&id))
     }
 
-    /// By full id, name or unique id prefix, in this order.
+    /// Finds a network by full ID, name or unique ID prefix, in that order.
     pub(super) fn find(&self, wanted: &str) -> Result<&NetworkRecord> {
         let unknown = || Error::not_found(format!("network {wanted} not found"));
         if wanted.is_empty() {
@@ -160,7 +159,7 @@ impl Catalog {
         }
     }
 
-    /// Makes a network of this node.
+    /// Creates a local network.
     pub(super) fn create(
         &mut self,
         mut spec: NetworkSpec,
@@ -187,8 +186,8 @@ impl Catalog {
         let said = spec.ipam.config.clone();
         self.decide_subnets(&mut spec, occupied)?;
         check_reserved(&spec.ipam.config)?;
-        // Of a subnet that was named, Docker tells what its user said, and
-        // Terraform makes a network anew that tells more.
+        // For an explicit subnet, Docker reports only the gateway that the user gave. Terraform
+        // recreates a network that reports more.
         for (config, said) in spec.ipam.config.iter_mut().zip(said) {
             if !said.subnet.is_empty() {
                 config.gateway = said.gateway;
@@ -209,8 +208,7 @@ impl Catalog {
         Ok(id)
     }
 
-    /// Removes a network of this node; that nobody is on it is the caller's
-    /// business.
+    /// Removes a local network. The caller must check that no container is attached.
     pub(super) fn remove(&mut self, id: &NetworkId) -> Result<()> {
         let Some(record) = self.local.remove(id) else {
             return Err(Error::not_found(format!("network {id} not found")));
@@ -222,7 +220,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Whether it is this node's own.
+    /// Returns whether the network is local to this node.
     pub(super) fn is_local(&self, id: &NetworkId) -> bool {
         self.local.contains_key(id)
     }
@@ -236,7 +234,7 @@ impl Catalog {
         if name.trim().is_empty() {
             return Err(Error::invalid("invalid name: name is empty"));
         }
-        // Docker asks no more of a name; what would break paths and lines is out.
+        // Docker checks nothing else. Also reject names that would break paths or lines.
         if name != name.trim() || name.contains(|c: char| c == '/' || c.is_control()) {
             return Err(Error::invalid(format!(
                 "invalid name \"{}\": no slashes, control characters or spaces at its ends",
@@ -269,7 +267,7 @@ impl Catalog {
 
     fn decide_subnets(&self, spec: &mut NetworkSpec, occupied: &[Prefix]) -> Result<()> {
         let mut held: Vec<Prefix> = self.subnets().collect();
-        // On a link of the node's, the way out is nobody's here to decide.
+        // A macvlan network's gateway is on the external LAN, so none is assigned here.
         let has_gateway = spec.driver != macvlan::DRIVER;
         for config in &mut spec.ipam.config {
             if config.subnet.is_empty() {
@@ -315,7 +313,7 @@ impl Catalog {
         configs.filter_map(subnet).map(|subnet| subnet.prefix)
     }
 
-    /// The first of Docker's pools' blocks that collides with nothing.
+    /// Returns the first subnet of Docker's default pools that overlaps no network or host route.
     fn free_subnet(&self, occupied: &[Prefix]) -> Result<IpamConfig> {
         let held: Vec<Prefix> = self.subnets().chain(occupied.iter().copied()).collect();
         for (block, length) in POOLS {
@@ -374,7 +372,7 @@ fn check_driver(spec: &mut NetworkSpec) -> Result<()> {
     Ok(())
 }
 
-/// A bridge leads out by one address a family.
+/// Checks that a bridge network has at most one subnet, and so one gateway, per IP family.
 fn check_bridge(spec: &NetworkSpec) -> Result<()> {
     let subnets = || spec.ipam.config.iter().filter_map(subnet);
     let of_v4 = subnets().filter(|of| of.prefix.address.is_ipv4()).count();
@@ -401,7 +399,7 @@ fn check_options(options: &Labels) -> Result<()> {
     for key in [option::ICC, option::MASQUERADE] {
         let value = options.get(key).map_or("true", String::as_str);
         if truth(value).is_none() {
-            // Docker says its own language's words about what does not read.
+            // Docker's message includes Go's parse error.
             return Err(Error::invalid(format!(
                 "failed to parse {key} value: {value} (strconv.ParseBool: parsing \"{value}\": invalid syntax)"
             )));
@@ -410,7 +408,7 @@ fn check_options(options: &Labels) -> Result<()> {
     Ok(check_mtu(options)?)
 }
 
-/// A random block of the private IPv6 space, as RFC 4193 wants it.
+/// Returns a random IPv6 unique local /64 subnet (RFC 4193).
 fn unique_local_subnet() -> IpamConfig {
     let random = super::random_bytes::<7>();
     let mut octets = [0; 16];
@@ -462,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn pools_are_dockers_and_collisions_are_avoided() {
+    fn uses_docker_default_pools_and_skips_occupied_subnets() {
         let (catalog, dir) = catalog(&["172.17.3.0/24"]);
         let bridge = catalog.find("bridge").unwrap();
         assert_eq!(bridge.spec.ipam.config[0].subnet, "172.18.0.0/16");
@@ -470,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_table_is_put_aside() {
+    fn damaged_catalog_file_is_moved_aside() {
         let (mut before, dir) = catalog(&[]);
         create(&mut before, spec("own", "")).unwrap();
         std::fs::write(&before.path, "torn").unwrap();
@@ -482,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn subnets_are_handed_out_until_none_is_left() {
+    fn allocates_subnets_until_the_pools_are_exhausted() {
         let (mut catalog, dir) = catalog(&[]);
         assert_eq!(
             create(&mut catalog, spec("a", "")).unwrap(),
@@ -504,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_that_nobody_named_is_there_and_not_told() {
+    fn implicit_gateway_of_an_explicit_subnet_is_used_but_not_reported() {
         let (mut catalog, dir) = catalog(&[]);
         create(&mut catalog, spec("named", "10.1.0.0/24")).unwrap();
         create(&mut catalog, spec("free", "")).unwrap();
@@ -548,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_there_after_a_restart_and_ids_stay() {
+    fn catalog_and_ids_survive_a_restart() {
         let (mut catalog, dir) = catalog(&[]);
         create(&mut catalog, spec("mine", "")).unwrap();
         let before = catalog.local.clone();

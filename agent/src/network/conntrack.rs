@@ -1,9 +1,10 @@
-//! Flows that the kernel remembers: forgotten when who answered them is gone.
+//! Deletes conntrack entries whose backend is gone.
 //!
-//! Invariant: only flows that one of the named addresses takes part in are
-//! touched, and of TCP only those that are not over. Without this a UDP client
-//! that keeps its source port would be led to a dead container for as long as it
-//! keeps sending.
+//! Otherwise a UDP client that keeps its source port would be forwarded to a dead container for as
+//! long as it keeps sending.
+//!
+//! Invariant: only flows that match the given addresses or ports are deleted, and never a TCP flow
+//! that has already closed.
 
 use super::netlink::{Attributes, Conversation, Message, attribute};
 use super::nft::Protocol;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// nfnetlink's subsystem number, in the high byte of a message's kind.
+/// The nfnetlink subsystem ID, which is the high byte of the message type.
 const CONNTRACK: u16 = 1;
 const GET: u16 = 1;
 const DELETE: u16 = 2;
@@ -35,43 +36,45 @@ const PROTOCOL_NUMBER: u16 = 1;
 const DESTINATION_PORT: u16 = 3;
 const FLOW_ID: u16 = 12;
 
-/// `TCP_CONNTRACK_TIME_WAIT`: from here on a connection may be over.
+/// `TCP_CONNTRACK_TIME_WAIT`: the first state in which a connection may be closed.
 const TCP_TIME_WAIT: u8 = 7;
 /// `IP_CT_TCP_FLAG_CLOSE_INIT`: this side sent the first FIN.
 const TCP_CLOSED_FIRST: u8 = 4;
 
-/// Flows that are forgotten with one message: a container may have opened a
-/// hundred thousand, and each that ended meanwhile is a refusal, for which the
-/// socket must have room.
+/// The maximum number of deletions per batch. A container may have 100,000 flows, and each one that
+/// has expired in the meantime causes an error reply, which must fit in the socket buffer.
 const AT_ONCE: usize = 2048;
-/// More than the kernel remembers of them, usually (262,144).
+/// The maximum number of batches. Together they cover the usual conntrack limit of 262,144 flows.
 const ROUNDS_MAX: usize = 128;
 
-/// Flows that the machine is to remember at least, some 300 bytes each. With 1 GB
-/// of memory the kernel takes 7,680 by itself, and a node that has no room for
-/// more answers nobody new, not even ssh.
+/// The minimum for `nf_conntrack_max`, at about 300 bytes per entry. With 1 GB of memory the
+/// kernel's default is 7,680, and a node with a full table accepts no new connections, not even
+/// SSH.
 const FLOWS_MIN: u32 = 65_536;
-/// Flows for each of the kernel's lists, which are to stay short.
+/// Flows per hash bucket, chosen to keep the chains short.
 const FLOWS_A_LIST: u32 = 4;
 
-/// Which flows are meant.
+/// Selects the flows to delete.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Flows<'a> {
-    /// One of the addresses asked or answered, over this protocol.
+    /// Flows whose client or server is one of these addresses, optionally limited to one protocol.
     Of(&'a BTreeSet<IpAddr>, Option<Protocol>),
-    /// To a virtual address, and where no new one would be led: over UDP to
-    /// who is none of its answerers any more, over anything else to who is not
-    /// alive (nobody known to be: everybody may be); or led nowhere at all. And
-    /// all that one of `gone` answers.
+    /// Flows served by an address in `gone`, and stale flows to a VIP.
+    ///
+    /// A flow to a VIP is stale if its server is not a current backend and one of these holds:
+    /// - The flow is UDP.
+    /// - The flow was never DNATed.
+    /// - The server is not in `alive`. An empty `alive` means unknown, so every server counts as
+    ///   alive.
     Misled {
-        /// Set before other flows are led otherwise: those may go to who is not known
-        /// here yet, so from then on only `gone` counts.
+        /// Set before the VIP rules change again. Newer flows may use backends missing from this
+        /// snapshot, so from then on only `gone` applies.
         is_outdated: &'a AtomicBool,
         led: &'a BTreeMap<IpAddr, Vec<IpAddr>>,
         alive: &'a BTreeSet<IpAddr>,
         gone: &'a BTreeSet<IpAddr>,
     },
-    /// UDP to one of these ports that was never led elsewhere.
+    /// UDP flows to one of these ports that were never DNATed.
     NotRedirected(&'a BTreeSet<u16>),
 }
 
@@ -153,27 +156,27 @@ struct Tuple {
 struct Flow {
     original: Tuple,
     reply: Tuple,
-    /// The kernel itself forgets it as soon as its client begins anew from the
-    /// same port, and the new flow has the same id: to delete the old one then
-    /// would cut the new one.
+    /// The TCP connection has closed. The kernel replaces such an entry when the client reconnects
+    /// from the same port. The new entry has the same ID, so deleting the old one could break the
+    /// new connection.
     is_over: bool,
 }
 
-/// Lets the kernel remember as many flows as one container may well open. Its
-/// table is there once the packet filter is.
+/// Raises the conntrack limits to cover the flows that one container may plausibly open. These
+/// sysctls exist only once the packet filter is set up.
 pub(super) fn make_room() {
     for (path, least) in [
         ("nf_conntrack_buckets", FLOWS_MIN / FLOWS_A_LIST),
         ("nf_conntrack_max", FLOWS_MIN),
     ] {
-        // Only the machine's own namespace may say so.
+        // Only the initial network namespace may set these.
         if let Err(e) = sysctl::raise(&format!("net/netfilter/{path}"), least) {
             log::debug!("network: {path} stays as it is: {e}");
         }
     }
 }
 
-/// Makes the kernel forget them.
+/// Deletes the selected conntrack entries.
 pub(super) fn forget(flows: Flows<'_>) -> Result<()> {
     if flows.families().is_empty() {
         return Ok(());
@@ -181,7 +184,7 @@ pub(super) fn forget(flows: Flows<'_>) -> Result<()> {
     forget_over(&mut Conversation::open_netfilter()?, flows)
 }
 
-/// The same in the namespace of a socket of netfilter's.
+/// Deletes the selected conntrack entries in the namespace of the given netfilter socket.
 pub(super) fn forget_over(conversation: &mut Conversation, flows: Flows<'_>) -> Result<()> {
     for family in flows.families() {
         for _ in 0..ROUNDS_MAX {
@@ -193,7 +196,7 @@ pub(super) fn forget_over(conversation: &mut Conversation, flows: Flows<'_>) -> 
     Ok(())
 }
 
-/// Returns how many there were, [`AT_ONCE`] at most.
+/// Deletes up to [`AT_ONCE`] entries and returns how many matched.
 fn forget_some(conversation: &mut Conversation, flows: Flows<'_>, family: u8) -> Result<usize> {
     let request = message(GET, family, Attributes::default());
     let gone = conversation.dump_of(&request, |_, payload, kept| {
@@ -202,7 +205,7 @@ fn forget_some(conversation: &mut Conversation, flows: Flows<'_>, family: u8) ->
         is_meant.then(|| deletion(flow, family)).flatten()
     })?;
     if !gone.is_empty() {
-        // A flow that ended meanwhile is refused: as wanted.
+        // Deleting a flow that has already ended fails, which is harmless.
         conversation.send(&gone)?;
     }
     Ok(gone.len())
@@ -227,8 +230,8 @@ fn parse(bytes: &[u8]) -> Option<Flow> {
     })
 }
 
-/// One that its server aborted, without a FIN, is not: for ten seconds the
-/// kernel would lead a client that begins anew to that same server.
+/// Returns whether a TCP flow was closed with a FIN. A flow that the server reset without a FIN
+/// does not count: for ten seconds the kernel would send a reconnecting client to the same server.
 fn is_over(tcp: &[u8]) -> bool {
     let byte = |kind: u16| attribute(tcp, kind)?.first().copied();
     let mut flags = [TCP_FLAGS_ORIGINAL, TCP_FLAGS_REPLY]
@@ -259,7 +262,7 @@ fn address(bytes: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
     Some(IpAddr::V6(Ipv6Addr::from(octets)))
 }
 
-/// Names the flow by its original direction and its id.
+/// Builds a delete request that identifies the flow by its original tuple and ID.
 fn deletion(flow: &[u8], family: u8) -> Option<Message> {
     const NESTED: u16 = 0x8000;
     let original = attribute(flow, TUPLE_ORIGINAL)?;
@@ -286,7 +289,7 @@ mod tests {
             .nest(TUPLE_PROTOCOL, protocol)
     }
 
-    /// A client at 192.0.2.9 sent to port 53 of 192.0.2.1; who answers.
+    /// A flow from 192.0.2.9 to port 53 of 192.0.2.1, with `answers` as the reply source.
     fn flow(answers: [u8; 4]) -> Vec<u8> {
         Attributes::default()
             .nest(TUPLE_ORIGINAL, tuple([192, 0, 2, 9], [192, 0, 2, 1], 53))
@@ -295,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_flows_of_the_named_are_chosen() {
+    fn selects_only_flows_of_the_given_addresses() {
         let bytes = flow([10, 0, 0, 2]);
         let flow = parse(&bytes).unwrap();
         let of = |text: &str| BTreeSet::from([text.parse::<IpAddr>().unwrap()]);
@@ -322,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_to_a_virtual_address_stays_with_who_may_answer_it() {
+    fn vip_flow_is_kept_while_its_backend_is_valid() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let is_outdated = &AtomicBool::new(false);
         let chosen = |protocol, answers, alive: &[&str]| {
@@ -350,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aborted_connection_is_not_over() {
+    fn reset_connection_does_not_count_as_closed() {
         let over = |state: u8, flags: u8| {
             let tcp = Attributes::default()
                 .bytes(TCP_STATE, &[state])
@@ -363,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_that_were_led_on_stay() {
+    fn dnated_udp_flows_are_kept() {
         let ports = BTreeSet::from([53]);
         let chosen = |answers| {
             let flow = parse(&flow(answers)).unwrap();

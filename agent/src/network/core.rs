@@ -1,9 +1,9 @@
-//! The node's network as one value: what is wanted, and the hands that make
-//! the kernel agree.
+//! The node's desired network state, and the operations that apply it to the kernel.
 //!
-//! Blocking and single-threaded; [`super::Network`] runs it off the executor's
-//! threads, one call at a time. Invariant: a call either completes, or leaves
-//! nothing of what it began.
+//! Blocking and single-threaded. [`super::Network`] runs it off the executor's threads, one call at
+//! a time.
+//!
+//! Invariant: a call either completes or rolls back everything it started.
 
 use super::attach::{Attach, Sandbox};
 use super::beyond::Beyond;
@@ -36,10 +36,10 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Files of the node that its containers' files are made of.
+/// The host files from which containers' `resolv.conf` and `hosts` files are generated.
 pub(super) struct HostFiles {
     pub(super) resolv_conf: PathBuf,
-    /// Read instead where the first one names only systemd's stub.
+    /// Used instead of `resolv_conf` if that lists only systemd-resolved's stub.
     pub(super) resolv_conf_behind_stub: PathBuf,
     pub(super) hosts: PathBuf,
 }
@@ -54,13 +54,14 @@ impl Default for HostFiles {
     }
 }
 
-/// A container that has its place.
+/// The network state of an attached container.
 pub(super) struct Attached {
     pub(super) wish: Attach,
     pub(super) sandbox: Sandbox,
-    /// `None`: it has no network with names.
+    /// The embedded DNS server. `None` if none of the container's networks has DNS.
     pub(super) resolver: Option<Server>,
-    /// The same: names lead to virtual addresses.
+    /// The VIP tables in the container's namespace. Like `resolver`, only needed on networks with
+    /// DNS, where names resolve to VIPs.
     pub(super) tables: Option<Tables>,
 }
 
@@ -72,51 +73,53 @@ pub(super) struct Core {
     pub(super) folder: Folder,
     pub(super) containers: BTreeMap<String, Attached>,
     pub(super) ports: Ports,
-    /// As of the last look at the links.
+    /// The host's interfaces, as of the last link scan.
     pub(super) interfaces: Interfaces,
-    /// The same: bridges that are not skep's, which a network may be told to use.
+    /// Bridges that skep did not create, as of the last link scan. A network may be configured to
+    /// use one.
     pub(super) foreign_bridges: BTreeSet<String>,
-    /// As of the last look at them.
+    /// The host's listening ports, as of the last scan.
     pub(super) listening: Listening,
     pub(super) services: Services,
     pub(super) balance: Balance,
-    /// Container → its resolver's sockets, kept open since the last agent.
+    /// Each container's resolver sockets, kept open from the previous agent.
     pub(super) held: BTreeMap<String, Vec<OwnedFd>>,
-    /// Addresses of backends that ended here, until the cluster has noticed:
-    /// nothing is led to them.
+    /// Addresses of backends that have exited on this node. They are excluded from load balancing
+    /// until the cluster state catches up.
     pub(super) ended: BTreeSet<IpAddr>,
-    /// The services were told since this agent started.
+    /// Services have been received since this agent started.
     pub(super) is_told: bool,
-    /// UDP ports of the host that lead somewhere, as the kernel was told.
+    /// The host UDP ports that currently have forwarding rules in the kernel.
     pub(super) udp_ports: BTreeSet<u16>,
     pub(super) links: Links,
     pub(super) zone: SharedZone,
     pub(super) node_resolvers: Arc<NodeResolvers>,
     pub(super) host_files: HostFiles,
-    /// What this node is to the others; `None`: not told yet.
+    /// This node's underlay configuration. `None` until it has been received.
     pub(super) underlay: Option<Underlay>,
     pub(super) tunnels: Tunnels,
-    /// How frames for others leave.
+    /// The overlay datapath and its MTU.
     pub(super) beyond: Beyond,
     pub(super) lans: Lans,
     pub(super) called: Called,
     pub(super) leaving: Leaving,
-    /// RUN/network: what the cluster told, for the next agent.
+    /// RUN/network: the directory where state received from the cluster is saved for the next
+    /// agent.
     pub(super) told: PathBuf,
-    /// Containers that answer clients by the node that led them in, with the
-    /// ways that they were told.
+    /// Containers that reply to clients through the ingress node, with their installed return
+    /// routes.
     pub(super) returning: BTreeMap<String, (BTreeSet<Way>, OpenPorts)>,
-    /// The one among them that was looked after last.
+    /// The container in `returning` that was checked last.
     pub(super) looked_at: String,
-    /// Containers of the whole cluster, as last told.
+    /// The addresses of all containers in the cluster, as last received.
     pub(super) living: BTreeSet<IpAddr>,
     /// The operator wants packets forwarded between the node's own links.
     pub(super) is_router: bool,
-    /// What the operator must know of, until it is over.
+    /// Active problems to report to the operator.
     pub(super) troubles: BTreeSet<String>,
 }
 
-/// What `NetworkMode` says.
+/// The parsed `NetworkMode`.
 enum Mode {
     Networks,
     Host,
@@ -174,7 +177,7 @@ impl Core {
         if self.containers.contains_key(&container) {
             self.detach(&container);
         }
-        // The namespace of its last run has the same path.
+        // The namespace of the container's previous run has the same path.
         self.reap(|leaving| leaving == container);
         let made = match self.mode(&wish)? {
             Mode::Host => self.attach_host(wish),
@@ -203,7 +206,8 @@ impl Core {
         Ok(Mode::Networks)
     }
 
-    /// Network name → wish, for every network that the container names.
+    /// Returns the requested endpoint settings by network name, for every network that the
+    /// container specifies.
     fn wanted_endpoints(&self, wish: &Attach) -> Result<BTreeMap<String, EndpointSettings>> {
         let default = |name: &str| matches!(name, "" | "default").then_some("bridge");
         let mode = default(&wish.mode).unwrap_or(&wish.mode);
@@ -251,7 +255,7 @@ impl Core {
         Ok(sandbox)
     }
 
-    /// The namespace, the names and the files of another container.
+    /// Attaches a container that shares another container's namespace, `resolv.conf` and `hosts`.
     fn attach_to(&mut self, of: &str, wish: Attach) -> Result<Sandbox> {
         let Some(other) = self.containers.get(of) else {
             let short = of.get(..12).unwrap_or(of);
@@ -283,7 +287,7 @@ impl Core {
         for (name, settings) in wanted {
             let endpoint = self.decide(&name, &settings, &wish)?;
             sandbox.endpoints.insert(name, endpoint);
-            // Kept as it grows: an error later gives all of it back.
+            // Record each endpoint immediately, so that a later error releases all of them.
             self.keep(wish.clone(), sandbox.clone());
         }
         let netns = self.folder.make(&container)?;
@@ -314,7 +318,7 @@ impl Core {
             .insert(attached.wish.container.clone(), attached);
     }
 
-    /// An endpoint of `host` or `none`: an id and no address.
+    /// Creates an endpoint on `host` or `none`, which has an ID but no address.
     fn bare_endpoint(&self, name: &str) -> Result<BTreeMap<String, EndpointSettings>> {
         let record = self.catalog.find(name)?;
         let endpoint = EndpointSettings {
@@ -347,7 +351,7 @@ impl Core {
         }
         let mut decided = endpoint::decide(wish, settings, &record, &shape, pools);
         if decided.is_err() && !self.leaving.is_empty() {
-            // What is missing may be with one that is about to be gone.
+            // A container that is being torn down may still hold the address.
             self.reap(|_| true);
             let pools = self.pools_of(&record.id, &shape);
             decided = endpoint::decide(wish, settings, &record, &shape, pools);
@@ -358,7 +362,7 @@ impl Core {
         decided
     }
 
-    /// Refuses a fixed address that a running container has, and names that container.
+    /// Rejects a fixed address that a running container uses. The error names that container.
     fn refuse_taken(&self, network: &NetworkRecord, settings: &EndpointSettings) -> Result<()> {
         for address in endpoint::asked(settings) {
             let has_it = |of: &EndpointSettings| {
@@ -398,7 +402,7 @@ impl Core {
         shape(self.catalog.find(name).ok()?).host_binding
     }
 
-    /// Whether any of its networks has names.
+    /// Returns whether any of the sandbox's networks provides DNS names.
     pub(super) fn has_names(&self, sandbox: &Sandbox) -> bool {
         let known = sandbox
             .endpoints
@@ -409,8 +413,7 @@ impl Core {
             .any(|shape| shape.has_names && shape.carrier.has_places())
     }
 
-    /// Takes all of a container away; what fails is logged, for the rest must
-    /// go on.
+    /// Removes all network state of a container. Logs errors and continues.
     pub(super) fn detach(&mut self, container: &str) {
         let Some(attached) = self.containers.remove(container) else {
             if !self.is_in_use(&self.folder.path(container)) {
@@ -418,14 +421,14 @@ impl Core {
             }
             return;
         };
-        // First nothing leads to it any more, then it goes.
+        // Stop forwarding traffic to the container before tearing it down.
         self.ports.release(container, |_, _, _| false);
         let endpoints = attached.sandbox.endpoints.values();
         let addresses = endpoints
             .flat_map(endpoint::addresses)
             .map(|prefix| prefix.address);
-        // One that stopped slowly may outlive its network, whose addresses are
-        // another's by then: a stack that is deployed anew has the same ones.
+        // A container that stops slowly may outlive its network. Another container may have its
+        // addresses by then, since a redeployed stack gets the same ones.
         let holders = self.services.holders();
         let is_its = |address: &IpAddr| holders.get(address).is_none_or(|of| *of == container);
         let addresses: BTreeSet<IpAddr> = addresses.filter(is_its).collect();
@@ -436,8 +439,8 @@ impl Core {
         warn("virtual addresses", self.apply_balance());
         self.forget_dead_inside(&addresses);
         drop((attached.resolver, attached.tables));
-        // The last user removes a namespace. Until then, an owner that starts again
-        // returns to it, so those that borrowed it get their network back.
+        // The last user removes a namespace. Until then, a restarted owner reuses it, so the
+        // containers that share it get their network back.
         let unused = attached
             .sandbox
             .netns
@@ -455,8 +458,8 @@ impl Core {
         self.give_back(&gone);
     }
 
-    /// Gives back the addresses of those that are gone; waits for those that
-    /// `wait` names.
+    /// Releases the addresses of containers whose teardown has finished. First waits for the
+    /// containers that `wait` selects.
     pub(super) fn reap(&mut self, wait: impl Fn(&str) -> bool) {
         let gone = self.leaving.reap(wait);
         self.give_back(&gone);
@@ -464,7 +467,7 @@ impl Core {
 
     pub(super) fn give_back(&mut self, endpoints: &[EndpointSettings]) {
         for endpoint in endpoints {
-            // Its network may be gone, and come back when the node joins again.
+            // The network may be gone. It can return when the node joins again.
             let Some(pools) = self.pools.get_mut(&endpoint.network_id) else {
                 continue;
             };
@@ -554,7 +557,7 @@ impl Core {
         self.apply_firewall()
     }
 
-    /// Addresses that containers have are not given again.
+    /// Marks the addresses of attached containers as allocated in the pools.
     pub(super) fn hold_addresses(&mut self) {
         let held: Vec<EndpointSettings> = self
             .containers
@@ -578,7 +581,7 @@ pub(super) fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-/// For clean-up: the rest must go on.
+/// Logs an error as a warning, so that cleanup can continue.
 pub(super) fn warn(what: &str, result: Result<()>) {
     if let Err(e) = result {
         log::warn!("network: {what}: {e}");
