@@ -1,10 +1,10 @@
-//! The Docker Engine API: HTTP and JSON in and out, a file a resource.
+//! The Docker Engine API over HTTP and JSON, with one module per resource.
 //!
-//! Owns the sockets, the routes and Docker's shapes and wordings. Invariant:
-//! nothing that a client sends ends the process, and no client, however slow,
-//! costs more than a bounded amount of memory. Knows the node only through
-//! [`Backend`], and decides nothing: what may be is the executor's and the
-//! engine's to say.
+//! Owns the sockets, the routes and Docker's response formats and messages. It accesses the node
+//! only through [`Backend`] and leaves all decisions to the executor and the engine.
+//!
+//! Invariant: no client input can terminate the process, and each client, however slow, uses a
+//! bounded amount of memory.
 
 mod admission;
 mod attach;
@@ -40,12 +40,12 @@ use router::{Place, Router};
 #[allow(unused_imports, reason = "the daemon makes it")]
 pub(crate) use server::Server;
 
-/// The newest API version spoken.
+/// The newest supported API version.
 pub(crate) const API_VERSION: &str = "1.51";
-/// The oldest.
+/// The oldest supported API version.
 pub(crate) const API_VERSION_MIN: &str = "1.24";
 
-/// All routes.
+/// Builds the router with all routes.
 fn router<B: Backend>() -> Router<B> {
     let mut router = Router::new();
     system::routes(&mut router);

@@ -1,5 +1,5 @@
-//! The `/networks` routes: this node's own networks and the swarm's in one
-//! list. Which of the two a new one is, its driver and scope say.
+//! The `/networks` routes, which list local and swarm networks together. A new network's driver and
+//! scope determine which kind it is.
 
 use super::attach;
 use super::call::Call;
@@ -21,9 +21,9 @@ use skep_control::model::{EndpointSettings, Network, NetworkId, NetworkSpec};
 use std::collections::BTreeMap;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
-/// The swarm's networks, among nodes.
+/// Node-to-node route for swarm networks.
 const SWARM_NETWORKS: &str = "/skep/v1/networks";
-/// Made by the node itself.
+/// Networks that each node creates itself.
 const BUILTIN: &[&str] = &["bridge", "host", "none"];
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -34,7 +34,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.delete("/networks/{id}", remove);
     router.post("/networks/{id}/connect", connect);
     router.post("/networks/{id}/disconnect", disconnect);
-    // For other nodes, whose clients ask for both kinds at once.
+    // Other nodes use these routes for the swarm part of their clients' requests.
     router.at(Place::Leader, |router| {
         router.get(SWARM_NETWORKS, |call: Call<B>| async move {
             Ok(reply::json(&known_of_swarm(&call.node).await))
@@ -51,14 +51,14 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-/// All networks that a user of this node may name.
+/// Returns all local and swarm networks visible on this node.
 pub(super) async fn all<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
     let mut networks = node.networks().await;
     let places = networks.iter().enumerate();
     let places: BTreeMap<NetworkId, usize> =
         places.map(|(at, of)| (of.network.id.clone(), at)).collect();
     for swarm in of_swarm(node).await {
-        // One that is in use here has its containers in the node's own record.
+        // For a swarm network in use here, keep the containers from the local record.
         match places.get(&swarm.id).and_then(|at| networks.get_mut(*at)) {
             Some(local) => local.network = swarm,
             None => {
@@ -72,8 +72,8 @@ pub(super) async fn all<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
     networks
 }
 
-/// The swarm's networks as its leader knows them; without one, as this node was
-/// last told.
+/// Returns the swarm's networks from the leader, or from the last received state if the leader is
+/// unreachable.
 async fn of_swarm<B: Backend>(node: &B) -> Vec<Network> {
     match pass_on::fetch_value(node, SWARM_NETWORKS).await {
         Ok(Some(networks)) => networks,
@@ -90,7 +90,7 @@ async fn known_of_swarm<B: Backend>(node: &B) -> Vec<Network> {
         .await
 }
 
-/// Full id, then name, then unique prefix of an id.
+/// Finds a network by full ID, then by name, then by unique ID prefix.
 pub(super) fn find(
     networks: Vec<NetworkSnapshot>,
     wanted: &str,
@@ -117,9 +117,8 @@ pub(super) fn find(
     }
 }
 
-/// What every node has is the swarm's, too, for whoever asks for its networks, as
-/// clients do before a service may be on one. All nodes know it by its name only,
-/// so that is its id there.
+/// Returns swarm-scoped copies of the predefined networks, which clients look up before attaching a
+/// service to one. Only their names are the same on all nodes, so the name serves as the ID.
 fn of_each_node(networks: &[NetworkSnapshot]) -> Vec<NetworkSnapshot> {
     let own = networks.iter().map(|of| &of.network);
     let own = own.filter(|of| BUILTIN.contains(&of.spec.name.as_str()));
@@ -214,7 +213,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::json(&value))
 }
 
-/// Every node is on it, whatever it runs.
+/// Returns true if every node joins the network, whatever tasks it runs.
 pub(super) fn is_on_each(network: &Network) -> bool {
     network.spec.ingress
 }
@@ -224,7 +223,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     if spec.name.trim().is_empty() {
         return Err(Error::invalid("network name can't be empty"));
     }
-    // Else a swarm's network would hide the one that each node has.
+    // Otherwise a swarm network would shadow each node's predefined network.
     if ["bridge", "host", "none"].contains(&spec.name.as_str()) {
         return Err(Error::forbidden(format!(
             "operation is not permitted on predefined {} network ",
@@ -245,7 +244,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(created(&json!({"Id": id, "Warning": ""})))
 }
 
-/// Whether a new network is to be known everywhere, or on this node alone.
+/// Returns whether a new network is swarm-scoped rather than local.
 async fn is_of_swarm<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<bool> {
     let is_overlay = spec.driver == "overlay" && !spec.config_only;
     match spec.scope.as_str() {
@@ -293,7 +292,7 @@ async fn remove_one<B: Backend>(node: &B, network: &Network) -> Result<()> {
     if network.spec.scope != "swarm" {
         return node.network_remove(id).await;
     }
-    // Containers that went a moment ago keep no network from going with them.
+    // Release stale attachments first, so just-removed containers do not block the removal.
     attach::give_back_of_the_gone(node).await;
     let uri = format!("{SWARM_NETWORKS}/{}", escape(id));
     match pass_on::ask(node, Method::DELETE, &uri, None).await? {
@@ -327,7 +326,7 @@ async fn connect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-/// The network that is named, if it is the swarm's.
+/// Returns the network named in the request if it is an overlay network.
 async fn overlay<B: Backend>(call: &Call<B>) -> Option<Network> {
     let found = find(all(&call.node).await, call.param("id"), "").ok()?;
     Some(found.network).filter(Network::is_overlay)
@@ -363,7 +362,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     for snapshot in all(&call.node).await.into_iter().filter(unused) {
         match remove_one(&call.node, &snapshot.network).await {
             Ok(()) => removed.push(snapshot.network.spec.name),
-            // In use by a service or meanwhile: it stays.
+            // Skip a network that a service uses or that came into use in the meantime.
             Err(error)
                 if matches!(
                     error.kind,
@@ -483,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn names_before_prefixes() {
+    fn a_name_takes_precedence_over_an_id_prefix() {
         let all = || vec![network("abc", "x", "local"), network("abd", "ab", "swarm")];
         let id = |wanted, scope| find(all(), wanted, scope).map(|n| n.network.id.0);
         assert_eq!(id("ab", "").unwrap(), "abd");
@@ -496,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_finds_what_every_node_has() {
+    fn predefined_networks_are_found_in_swarm_scope() {
         let all = [network("a", "host", "local"), network("b", "x", "local")];
         let id = |wanted| find(of_each_node(&all), wanted, "swarm").map(|n| n.network.id.0);
         assert_eq!(id("host").unwrap(), "host");

@@ -1,5 +1,5 @@
-//! Who is on a network of the swarm, on any node: what `network inspect` tells
-//! beside the network itself.
+//! The `Peers` and `Services` sections of `network inspect`, which list an overlay network's
+//! members on all nodes.
 
 use super::networks::is_on_each;
 use crate::backend::NetworkSnapshot;
@@ -10,10 +10,10 @@ use skep_control::routes::{ServiceRoute, endpoint_id};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Digits of a node's id in its name among peers.
+/// Length of the node ID prefix in a peer's name.
 const SHORT: usize = 12;
 
-/// Nodes that have somebody on a network, by name and address.
+/// Returns the name and address of each node that participates in the network.
 pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
     let (routes, id) = (view.routes(), &snapshot.network.id);
     let endpoints = routes.endpoints.iter();
@@ -34,8 +34,8 @@ pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
         .collect()
 }
 
-/// Services on a network with their tasks; containers without one are under
-/// the empty name, as Docker has them.
+/// Returns the network's services and their tasks. Standalone containers are listed under the empty
+/// name, as in Docker.
 pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<String, Value> {
     let (routes, id) = (view.routes(), &snapshot.network.id);
     let hosts = routes.nodes.iter();
@@ -63,7 +63,7 @@ pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<Strin
     }
     let elsewhere = routes.containers.iter();
     let elsewhere = elsewhere.filter(|of| of.names.network == *id);
-    // Tasks with a hostname of their own are above already.
+    // Tasks with their own hostname are already listed above.
     let backends = routes.services.iter().flat_map(|of| &of.backends);
     let tasks: BTreeSet<&ContainerId> = backends.map(|of| &of.container).collect();
     let elsewhere = elsewhere.filter(|of| !tasks.contains(&of.names.container));
@@ -101,7 +101,7 @@ fn service_json(ip: Option<IpAddr>, ports: Vec<String>, tasks: Vec<Value>) -> Va
     json!({
         "VIP": ip.map_or_else(String::new, |ip| ip.to_string()),
         "Ports": ports,
-        // Docker's number of a balancer of the kernel's that skep does without.
+        // Docker's index of a kernel load balancer, which skep does not use.
         "LocalLBIndex": 0,
         "Tasks": tasks,
     })

@@ -1,6 +1,5 @@
-//! Between the API's pulled streams and the store's blocking reads and
-//! writes: a request's body as a reader, a channel of pieces as a writer.
-//! Neither side holds more than a few pieces.
+//! Adapts the API's async streams to the image store's blocking I/O: a request body as a `Read`,
+//! and a channel of chunks as a `Write`. Each buffers only a few chunks.
 
 use crate::backend::Reader;
 use crate::error::{Error, Result};
@@ -10,26 +9,26 @@ use smol::stream::Stream;
 use std::io::{self, BufWriter, Read, Write};
 use std::time::Duration;
 
-/// Pieces waiting for a slow client.
+/// Maximum chunks queued for a slow client.
 const PIECES_MAX: usize = 4;
-/// Bytes of a piece.
+/// Chunk size.
 const PIECE_BYTES: usize = 64 << 10;
-/// Without a byte of what a client has in a file. A modem may be gone for almost a
-/// minute, and TCP, which waits twice as long after each loss, for twice that.
+/// Idle timeout for a file upload. A modem can be offline for almost a minute, and TCP's
+/// exponential backoff can double that.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 
-/// A request's body for a thread that may block.
+/// A blocking reader over a request body.
 pub(super) struct BodyReader(pub(super) Reader);
 
 impl Read for BodyReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // The plain one: async-io's would also drive this process's sockets from here.
+        // Not async-io's `block_on`, which would also run the process's I/O reactor on this thread.
         smol::future::block_on(self.0.read(buffer))
     }
 }
 
-/// The same, from a client that has it all and never pauses: a silent one has
-/// lost its connection, and what it began waits for its next try.
+/// Like `BodyReader`, with an idle timeout. The client uploads a file without pauses, so silence
+/// means a lost connection. Partial data is kept for its retry.
 pub(super) struct SteadyReader(pub(super) Reader);
 
 impl Read for SteadyReader {
@@ -61,8 +60,8 @@ impl Write for Pieces {
     }
 }
 
-/// Runs `write` on a thread that may block; what it writes is the stream. A
-/// failure is the stream's last element; a reader that goes away ends it.
+/// Runs `write` on a blocking thread and streams its output. An error becomes the last item.
+/// Dropping the stream makes further writes fail.
 pub(super) fn written<F>(write: F) -> impl Stream<Item = Result<Vec<u8>>> + Send + 'static
 where
     F: FnOnce(&mut dyn Write) -> Result<()> + Send + 'static,
@@ -73,7 +72,7 @@ where
         let mut pieces = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
         let result = write(&mut pieces).and_then(|()| pieces.flush().map_err(Error::from));
         if let Err(error) = result {
-            // Nobody may be listening any more.
+            // The receiver may already be dropped.
             let _ = failures.send_blocking(Err(error));
         }
     })
@@ -87,7 +86,7 @@ mod tests {
     use smol::stream::StreamExt;
 
     #[test]
-    fn all_that_is_written_comes_and_then_the_failure() {
+    fn streams_all_written_data_and_then_the_error() {
         let stream = written(|to| {
             to.write_all(&[7; 3 * PIECE_BYTES])?;
             to.write_all(b"end")?;
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_client_is_given_up_and_what_it_sent_is_read() {
+    fn reads_available_data_and_then_times_out_on_an_idle_client() {
         let (near, mut far) = std::os::unix::net::UnixStream::pair().unwrap();
         let mut from: Reader = Box::pin(smol::Async::new(near).unwrap());
         far.write_all(b"some").unwrap();
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_goes_away_ends_the_writer() {
+    fn dropping_the_stream_fails_the_writer() {
         let (sender, ended) = bounded(1);
         let stream = written(move |to| {
             let result = (0..1000).try_for_each(|_| to.write_all(&[0; PIECE_BYTES]));

@@ -1,5 +1,5 @@
-//! `/skep/v1/images/prefetch`: an image comes to nodes before a task there wants
-//! it, so that a rollout over slow links waits for none.
+//! `/skep/v1/images/prefetch`: distributes an image to nodes before their tasks need it, so that a
+//! rollout over slow links does not wait for downloads.
 
 use super::ask;
 use super::registry::resolve;
@@ -16,10 +16,10 @@ use skep_images::{Platform, Reference, Store};
 use smol::channel::{Sender, bounded};
 use std::collections::BTreeSet;
 
-/// Lines that wait for a slow client.
+/// Maximum lines queued for a slow client.
 const LINES_MAX: usize = 64;
 
-/// A node, and where it is if it is there.
+/// A target node and its address, or `None` if it is down.
 type Wanting = (NodeDescription, Option<Contact>);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -28,8 +28,8 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-/// A line a node, as soon as it has the image or cannot have it; at last an
-/// error if there were any. `constraint` as in a service's placement.
+/// Streams one line per node as it succeeds or fails, then an error if any failed. `constraint` has
+/// the syntax of a service's placement constraints.
 async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
     let reference = call.query.text("image").parse::<Reference>()?.tagged();
     let constraints = call.query.all("constraint").into_iter();
@@ -62,7 +62,7 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
             all.join(", ")
         )));
     }
-    // All are to get the same, whatever the name means there.
+    // Pin the digest so that all nodes get the same image, whatever their tag points to.
     let pinned = Reference {
         digest: Some(named.descriptor.digest),
         ..reference
@@ -86,8 +86,8 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::ndjson(lines))
 }
 
-/// Where tasks with this placement may go, by the planner's own rule: an image
-/// sent elsewhere is of no use there, and where it cannot run it holds up all.
+/// Returns the nodes on which the scheduler could run tasks with this placement. Other nodes do not
+/// need the image, and one that cannot run it would hold up the rest.
 async fn nodes_for<B: Backend>(node: &B, placement: &Placement) -> Result<Vec<Wanting>> {
     let placement = placement.clone();
     let nodes = node.view(move |view| {
@@ -97,8 +97,8 @@ async fn nodes_for<B: Backend>(node: &B, placement: &Placement) -> Result<Vec<Wa
     Ok(nodes.await?)
 }
 
-/// Has this node alone ask the registry, for what all of them run: they take it
-/// from here.
+/// Pulls the image from the registry once per platform of `nodes`. They then fetch it from this
+/// node.
 async fn fetch<B: Backend>(
     node: &B,
     nodes: &[Wanting],
@@ -116,7 +116,7 @@ async fn fetch<B: Backend>(
             pulled.inspect_err(|why| log::info!("image {name} for {platform}: {why}"))
         });
         let (came, failed): (Vec<_>, Vec<_>) = all.partition(Result::is_ok);
-        // Nodes whose variant there is none of say so themselves.
+        // Nodes whose platform is missing report that themselves.
         match failed.into_iter().next() {
             Some(why) if came.is_empty() => why,
             _ => Ok(()),
@@ -147,7 +147,7 @@ fn pull(
     }
 }
 
-/// Has all nodes take an image from those that have it.
+/// Makes each node fetch the image from the nodes that have it.
 async fn send<B: Backend>(
     node: &B,
     nodes: Vec<Wanting>,
@@ -158,7 +158,7 @@ async fn send<B: Backend>(
         let (node, name, to) = (node.clone(), name.to_owned(), to.clone());
         crate::threads::spawn(async move {
             let (sent, status) = match at {
-                // It takes the image when it is back and a task wants it.
+                // The node fetches the image when it is back and a task needs it.
                 None => (Ok(()), "is not there".to_owned()),
                 Some(at) => match node.image_send(&at, &name).await {
                     Ok(()) => (Ok(()), "has the image".to_owned()),
@@ -166,7 +166,7 @@ async fn send<B: Backend>(
                 },
             };
             let line = json!({"id": about.hostname, "status": status});
-            // Whoever asked may have gone; the nodes go on.
+            // The transfers continue even if the client has disconnected.
             let _ = to.send(Ok(line)).await;
             sent.is_ok()
         })

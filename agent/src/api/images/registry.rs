@@ -1,8 +1,8 @@
-//! What registries are asked: `pull`, `push`, `login`, and what a name means.
+//! Registry routes: `pull`, `push`, `login` and name resolution.
 //!
-//! `pull` asks the registry first. If that is unreachable, it keeps this node's copy
-//! and says so, or takes another node's. What a name means is asked of the
-//! nodes first, so that a service can be made where there is no registry.
+//! `pull` tries the registry first. If it is unreachable, `pull` keeps this node's copy and reports
+//! that, or fetches another node's copy. Name resolution queries the nodes first, so that services
+//! can be created without a registry.
 
 use super::transfer::{bar, lines};
 use super::{ask, platform, publish, shape};
@@ -19,7 +19,7 @@ use smol::future::{or, pending};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// Between two lines about one layer.
+/// Minimum interval between progress lines for one layer.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -28,7 +28,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/distribution/{name...}/json", distribution);
 }
 
-/// A refusal, which is no 401 here: Docker's client would ask for a password.
+/// Converts a registry error. Avoids 401, which would make Docker's client prompt for a password.
 fn refused(error: skep_images::Error) -> Error {
     match error.kind {
         skep_images::Kind::Unauthorized => Error::internal(error.message),
@@ -36,13 +36,13 @@ fn refused(error: skep_images::Error) -> Error {
     }
 }
 
-/// Of a client that went away.
+/// Returns the error that cancels a transfer when the client disconnects.
 fn gone() -> skep_images::Error {
     skep_images::Error::conflict("the client went away")
 }
 
 async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    // Docker's client writes these names in small letters.
+    // Docker's client sends these field names in lowercase, so bypass `Call::json`.
     let bytes = call.bytes(JSON_BYTES_MAX).await?;
     let mut login: Login =
         serde_json::from_slice(&bytes).map_err(|e| Error::invalid(format!("invalid JSON: {e}")))?;
@@ -58,16 +58,16 @@ pub(super) struct Resolved {
     pub(super) image: Distribution,
     /// No node has it yet.
     pub(super) is_only_in_registry: bool,
-    /// Why it is the nodes' copy, which may be outdated.
+    /// Set if the result is the swarm's copy, which may be outdated.
     pub(super) warning: Option<String>,
 }
 
-/// Resolves a name. The registry is asked if no node has the image, or the nodes have
-/// it only as a copy of the registry's. That copy is used unless the registry fails
-/// with a rate limit, a server error or a TLS error: Docker's client shows only errors.
+/// Resolves a name. Queries the registry if no node has the image, or if the nodes only have a
+/// cached copy. Falls back to that copy unless the registry fails with a rate limit, a server error
+/// or a TLS error, because Docker's client shows only errors.
 ///
 /// # Errors
-/// The nodes', and the registry's if it was asked.
+/// Returns the nodes' error, and the registry's error if it was queried.
 pub(super) async fn resolve<B: Backend>(
     node: &B,
     name: String,
@@ -115,7 +115,7 @@ fn is_fault(failure: &Failure) -> bool {
 
 async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (name, login) = (call.param("name").to_owned(), call.login()?);
-    // Beyond Docker: for who takes the image's blobs from here.
+    // skep extension, for clients that download the image's blobs from this node.
     let (image, warning) = if call.query.flag("local") {
         (call.node.image_named(&name).await?, None)
     } else {
@@ -154,8 +154,8 @@ pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
     .await
 }
 
-/// Lists the repository's names. If that fails and this node has `latest`, it
-/// returns that name, so that [`pull_one`] reports the registry's state.
+/// Lists the repository's tags. If that fails and this node has `latest`, returns only that tag, so
+/// that [`pull_one`] reports the registry's state.
 fn tags(
     store: &Store,
     reference: &Reference,
@@ -184,7 +184,7 @@ fn pull_one<B: Backend>(
     let title = title(reference);
     let (mut progress, has_begun) = (Progress::default(), Cell::new(false));
     let mut hear = |at: Transfer| {
-        // Not before somebody gives the image: until then it is a refusal.
+        // Delay the title until the transfer begins, so earlier errors set the HTTP status.
         let is_heard = has_begun.replace(true) || say(title.clone());
         let line = progress.line(&PULL, &at);
         match is_heard && line.is_none_or(&mut *say) {
@@ -227,7 +227,7 @@ fn pull_one<B: Backend>(
     Ok(())
 }
 
-/// Takes an image that the registry did not deliver from another node.
+/// Fetches an image from another node after the registry pull failed.
 fn from_other_nodes<B: Backend>(
     node: &B,
     name: &str,
@@ -242,7 +242,7 @@ fn from_other_nodes<B: Backend>(
             Ok(image) => return Ok(image.target.digest),
             Err(_) => format!("No such image: {name}"),
         },
-        // Perhaps others have it, and it does not fit here.
+        // Keep the message: other nodes may have the image although it does not fit here.
         Err(e) => e.message,
     };
     Err(match why.is_unreachable {
@@ -254,7 +254,7 @@ fn from_other_nodes<B: Backend>(
     })
 }
 
-/// Has somebody hear how an image comes, until it is here or nobody listens.
+/// Runs the transfer `brought` and passes its progress to `hear`. Cancels it if `hear` fails.
 pub(super) async fn heard(
     brought: impl Future<Output = Result<()>>,
     moves: Receiver<Transfer>,
@@ -328,7 +328,7 @@ fn tell_pushed(pushed: &Pushed, say: &mut dyn FnMut(Value) -> bool) {
     say(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": size}}));
 }
 
-/// Docker's words for the steps, in the order of [`Step`].
+/// Docker's status texts, in the order of [`Step`].
 type Words = [&'static str; 6];
 const PULL: Words = [
     "Pulling fs layer",
@@ -347,7 +347,7 @@ const PUSH: Words = [
     "",
 ];
 
-/// Which progress is worth a line.
+/// Rate-limits progress lines.
 #[derive(Default)]
 struct Progress {
     last: Option<(Digest, Step, Instant)>,
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_dockers_lines() {
+    fn progress_lines_match_docker() {
         let mut progress = Progress::default();
         let layer = Digest::of(b"x");
         let mut line = |step, current| {
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_from_other_nodes_for_a_client_that_left() {
+    fn a_peer_transfer_is_cancelled_when_the_client_disconnects() {
         let (to, moves) = bounded(1);
         let at = Transfer {
             step: Step::Move,
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn titles_name_what_is_asked_for() {
+    fn pull_title_names_the_repository_and_tag() {
         let title = |name: &str| title(&name.parse().unwrap());
         let said = json!({"status": "Pulling from library/redis", "id": "7"});
         assert_eq!(title("redis:7"), said);

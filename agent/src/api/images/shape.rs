@@ -1,4 +1,4 @@
-//! Docker's JSON for images. Pure.
+//! Docker's JSON for images. No I/O.
 
 use crate::api::reply::omit_empty;
 use crate::api::time::parse_timestamp;
@@ -7,18 +7,18 @@ use skep_control::model::WallTime;
 use skep_images::{ContainerDefaults, Image, LayerStep, Removed, Summary};
 use std::path::PathBuf;
 
-/// Since then only what an image can say is in its `Config`.
+/// From this API version on, `Config` has only the fields of an image config.
 const PLAIN_CONFIG_SINCE: u16 = 50;
-/// Since then the descriptor is told.
+/// From this API version on, responses include `Descriptor`.
 const DESCRIPTOR_SINCE: u16 = 48;
-/// Until then the size was told twice.
+/// Before this API version, the size is repeated as `VirtualSize`.
 const VIRTUAL_SIZE_BEFORE: u16 = 44;
-/// Until then the container that built the image was described too.
+/// Before this API version, responses include `Container` and `ContainerConfig`.
 const CONTAINER_CONFIG_BEFORE: u16 = 45;
-/// Until then an image without a name had one of brackets.
+/// Before this API version, an untagged image is listed as `<none>:<none>`.
 const NONE_NAMES_BEFORE: u16 = 43;
 
-/// When an image says it was made; never, if it does not say.
+/// Returns the creation time from the image config, or `WallTime::NEVER`.
 pub(super) fn created(image: &Image) -> WallTime {
     time(image.config.created.as_deref())
 }
@@ -27,7 +27,7 @@ fn time(text: Option<&str>) -> WallTime {
     text.and_then(parse_timestamp).unwrap_or(WallTime::NEVER)
 }
 
-/// `repo` and `tag` parameters as one name; a tag may also be a digest.
+/// Joins the `repo` and `tag` parameters into a reference. `tag` may be a digest.
 pub(super) fn joined(repo: &str, tag: &str) -> String {
     match tag {
         "" => repo.to_owned(),
@@ -36,7 +36,7 @@ pub(super) fn joined(repo: &str, tag: &str) -> String {
     }
 }
 
-/// One element of `GET /images/json`. `None`: not computed, Docker's -1.
+/// Returns one element of `GET /images/json`. Values that were not computed are -1, as in Docker.
 pub(super) fn summary(
     summary: &Summary,
     tags: &[String],
@@ -46,8 +46,8 @@ pub(super) fn summary(
 ) -> Value {
     let image = &summary.image;
     let labels = &image.config.config.labels;
-    // The client shows a digest without a tag of its repository as a line of
-    // its own: right for what was pulled by its digest alone.
+    // The client prints a separate row for a digest whose repository has no tag. That is only
+    // correct for an image that was pulled by digest alone.
     let is_shown = |digest: &&String| {
         let repository = digest.split('@').next().unwrap_or_default();
         image.repo_tags.is_empty()
@@ -84,7 +84,7 @@ pub(super) fn summary(
     value
 }
 
-/// `GET /images/{name}/json`. `layers` are folders, bottom first.
+/// Returns the body of `GET /images/{name}/json`. `layers` are directories, lowest first.
 pub(super) fn inspect(image: &Image, layers: &[PathBuf], version: u16) -> Value {
     let config = &image.config;
     let (upper, lower) = match layers.split_last() {
@@ -137,7 +137,7 @@ pub(super) fn inspect(image: &Image, layers: &[PathBuf], version: u16) -> Value 
     omit_empty(value, &["Variant", "OsVersion"])
 }
 
-/// The config's own comment, else its newest step's.
+/// Returns the config's comment, or else that of the last history entry.
 fn comment(image: &Image) -> &str {
     match image.config.comment.as_str() {
         "" => image
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_joined_as_the_client_split_them() {
+    fn joins_repo_with_a_tag_or_digest() {
         assert_eq!(joined("a/b", "1"), "a/b:1");
         assert_eq!(joined("a/b", ""), "a/b");
         assert_eq!(joined("a", "sha256:00"), "a@sha256:00");

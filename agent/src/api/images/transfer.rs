@@ -1,4 +1,4 @@
-//! Whole images in and out: load, save, import.
+//! Image transfer routes: load, save, import and commit.
 
 use super::{ask, pipe, platform, publish, registry, shape};
 use crate::api::call::Call;
@@ -13,11 +13,11 @@ use smol::stream::StreamExt;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-/// Lines waiting for a slow client; the load waits with them.
+/// Maximum lines queued for a slow client. The load blocks when the queue is full.
 const LINES_MAX: usize = 16;
-/// Between two lines about one layer.
+/// Minimum interval between progress lines for one layer.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
-/// Characters of the bar in a progress line, as Docker draws it.
+/// Width of Docker's progress bar, in characters.
 const BAR_WIDTH: u64 = 50;
 
 pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -25,7 +25,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
     let node = call.node.clone();
     let store = node.images().clone();
     let body = pipe::BodyReader(call.into_reader());
-    // As dockerd: a load that fails is a line too, and docker-py counts on it.
+    // Like dockerd, report a failed load as a line in the stream. docker-py relies on it.
     Ok(stream(move |say| {
         let mut progress = Progress::default();
         let loaded = store.load(body, &mut |at| {
@@ -38,7 +38,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-/// Lets the client and all who watch know what came.
+/// Reports the loaded images to the client and publishes their `load` events.
 pub(super) fn tell_loaded<B: Backend>(
     node: &B,
     loaded: &[Loaded],
@@ -53,7 +53,7 @@ pub(super) fn tell_loaded<B: Backend>(
     }
 }
 
-/// What Docker says of an image that was loaded.
+/// Returns Docker's output lines for a loaded image.
 fn loaded_lines(one: &Loaded) -> Vec<Value> {
     let Some(name) = &one.name else {
         return vec![json!({"stream": format!("Loaded image ID: {}\n", one.id)})];
@@ -67,7 +67,7 @@ fn loaded_lines(one: &Loaded) -> Vec<Value> {
     renamed.into_iter().chain([loaded]).collect()
 }
 
-/// Which progress is worth a line.
+/// Rate-limits progress lines.
 #[derive(Default)]
 pub(super) struct Progress {
     last: Option<(skep_images::Digest, Instant)>,
@@ -86,7 +86,7 @@ impl Progress {
     }
 }
 
-/// A line of progress with the bar that Docker draws.
+/// Returns a progress line with a Docker-style bar.
 pub(super) fn bar(status: &str, id: &str, current: u64, total: u64) -> Value {
     let whole = total.max(1);
     let done = (current.min(whole).saturating_mul(BAR_WIDTH) / whole) as usize;
@@ -105,7 +105,7 @@ pub(super) fn bar(status: &str, id: &str, current: u64, total: u64) -> Value {
     })
 }
 
-/// Docker's decimal sizes with four digits.
+/// Formats a size like Docker, in decimal units with four digits.
 fn size(bytes: u64) -> String {
     let mut value = bytes as f64;
     for unit in ["B", "kB", "MB", "GB"] {
@@ -125,8 +125,8 @@ fn size(bytes: u64) -> String {
     format!("{value:.1}TB")
 }
 
-/// Runs `work` on a thread that may block; what it says are the lines of the
-/// answer, and so is its failure. Saying tells whether somebody listens.
+/// Runs `work` on a blocking thread and streams the lines that it emits, followed by its error if
+/// it fails. The emit callback returns false once the client has disconnected.
 pub(super) fn stream<F>(work: F) -> Reply
 where
     F: FnOnce(&mut dyn FnMut(Value) -> bool) -> Result<()> + Send + 'static,
@@ -134,7 +134,7 @@ where
     reply::ndjson(said(work))
 }
 
-/// The same, but a failure before the first line is the answer's status.
+/// Like `stream`, but an error before the first line sets the HTTP status.
 pub(super) async fn lines<F>(work: F) -> Result<Reply>
 where
     F: FnOnce(&mut dyn FnMut(Value) -> bool) -> Result<()> + Send + 'static,
@@ -153,8 +153,8 @@ where
 {
     let (sender, receiver): (_, Receiver<Result<Value>>) = bounded(LINES_MAX);
     crate::threads::unblock(move || {
-        // Of a client that goes away the body ends, too: only who reads none
-        // needs to ask whether anybody is there.
+        // A disconnect also ends the request body, so only work that reads no body needs to check
+        // the callback's result.
         let result = work(&mut |line| sender.send_blocking(Ok(line)).is_ok());
         if let Err(error) = result {
             drop(sender.send_blocking(Err(error)));
@@ -186,7 +186,7 @@ pub(super) async fn save_several<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 async fn save<B: Backend>(call: Call<B>, names: Vec<String>) -> Result<Reply> {
     let platform = platform(&call)?;
-    // An absent one is refused now: once the tar flows there is no status.
+    // Check for missing images first: the status cannot change once the tar is streaming.
     let (asked, wanted) = (names.clone(), platform.clone());
     let images = ask(&call.node, move |store| {
         let known = |name: &String| store.resolve(name, wanted.as_ref());
@@ -216,7 +216,7 @@ pub(super) async fn create<B: Backend>(call: Call<B>) -> Result<Reply> {
     }
 }
 
-/// Makes an image of what a container changed.
+/// Creates an image from a container's changes.
 pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let config: Option<Config> = call.optional_json().await?;
     let query = &call.query;
@@ -229,11 +229,12 @@ pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(reply::created(&json!({"Id": id})))
 }
 
-/// What an import and a commit are told alike; one calls its message a comment.
+/// Parses the options shared by import and commit. `message` names the message parameter, which
+/// commit calls `comment`.
 fn options<B>(call: &Call<B>, message: &str) -> ImportOptions {
     let query = &call.query;
     let text = |name: &str| Some(query.text(name).to_owned()).filter(|text| !text.is_empty());
-    // docker-py sends all lines as one.
+    // docker-py sends all lines in one parameter.
     let changes = query.all("changes").into_iter().flat_map(str::lines);
     ImportOptions {
         name: text("repo").map(|repo| shape::joined(&repo, query.text("tag"))),
@@ -274,7 +275,7 @@ mod tests {
     use skep_images::Digest;
 
     #[test]
-    fn sizes_and_bars_are_dockers() {
+    fn sizes_and_progress_bars_match_docker() {
         assert_eq!(size(0), "0B");
         assert_eq!(size(512), "512B");
         assert_eq!(size(4_530_000), "4.53MB");
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_load_says() {
+    fn load_output_names_the_image_or_its_id() {
         let (id, old) = (Digest::of(b"a"), Digest::of(b"b"));
         let named = Loaded {
             name: Some("a:1".into()),

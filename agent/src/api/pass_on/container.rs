@@ -1,4 +1,4 @@
-//! To the node that has a container, and to the one that made an exec.
+//! Forwards container and exec requests to the node that has the container.
 
 use super::places::{self, Execs, Found};
 use super::tunnel::{self, Head};
@@ -14,10 +14,10 @@ use serde_json::Value;
 use skep_control::engine::Contact;
 use std::time::Duration;
 
-/// An exec is made at once; a node that takes longer is as good as gone.
+/// Timeout for creating an exec on another node. Creation is immediate on a healthy node.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Answers a request about a container.
+/// Handles a container request locally or forwards it.
 pub(super) async fn answer<B: Backend>(
     node: B,
     handler: Handler<B>,
@@ -29,7 +29,8 @@ pub(super) async fn answer<B: Backend>(
     }
 }
 
-/// `None`: here, or nowhere, which the handler says.
+/// Returns the container's node. `None` means that it is local or unknown, and the local handler
+/// responds.
 async fn elsewhere<B: Backend>(node: &B, asked: &Asked) -> Result<Option<Contact>> {
     if asked.origin.is_node() {
         return Ok(None);
@@ -40,7 +41,7 @@ async fn elsewhere<B: Backend>(node: &B, asked: &Asked) -> Result<Option<Contact
     })
 }
 
-/// Makes an exec, and remembers where when that is another node.
+/// Creates an exec. If it is on another node, records that node for later requests.
 pub(super) async fn new_exec<B: Backend>(
     node: B,
     execs: &Execs,
@@ -64,7 +65,7 @@ pub(super) async fn new_exec<B: Backend>(
     Ok(reply::created(&made))
 }
 
-/// Answers a request about an exec.
+/// Handles an exec request locally or forwards it to the recorded node.
 pub(super) async fn exec<B: Backend>(
     node: B,
     execs: &Execs,
@@ -90,7 +91,7 @@ async fn pass<B: Backend>(node: &B, to: &Contact, mut asked: Asked) -> Result<Re
     let upgrade = asked.upgrade.take();
     let nothing = || RequestBody::read(Bytes::new());
     let mut body = std::mem::replace(&mut asked.body, nothing());
-    // A connection changes hands only when the request before is read whole.
+    // A connection can only be upgraded after the request body has been read completely.
     let body = match upgrade.is_some() || body.is_ended() {
         true => tunnel::whole(Bytes::from(whole(&mut body, JSON_BYTES_MAX).await?)),
         false => tunnel::flowing(body),

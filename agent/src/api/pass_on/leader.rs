@@ -1,8 +1,8 @@
-//! To the swarm's leader, wherever it is.
+//! Forwards requests to the swarm's leader. A leader change takes about a second, so requests wait
+//! for it instead of failing.
 //!
-//! Invariants: what is read here was confirmed by the leader before; what may
-//! have been done is never done a second time. A change of leaders takes a
-//! second or so: requests wait for it rather than fail.
+//! Invariants: a read is served only after leadership is confirmed, and a write that may have taken
+//! effect is never retried.
 
 use super::tunnel::{self, Answered, Failed, Head};
 use crate::api::call::{Asked, JSON_BYTES_MAX, Origin, whole};
@@ -19,38 +19,37 @@ use skep_control::refusal::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use smol::future::FutureExt as _;
 use std::time::{Duration, Instant};
 
-/// What this node can do without waits for the leader so long, no longer.
+/// How long an optional request waits for a leader.
 const FETCH_PATIENCE: Duration = Duration::from_millis(500);
-/// The answer to that begins by then.
+/// Timeout for the start of the response to an optional request.
 const FETCH_ANSWER_PATIENCE: Duration = Duration::from_secs(3);
-/// Between two looks for one.
+/// Poll interval while waiting for a leader.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// The leader's answer to anything begins by then; longer it is as good as gone.
+/// Timeout for the start of the leader's response to any other request.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
-/// Times that a request goes out: once, and once more after a change of
-/// leaders.
+/// Maximum attempts: the original and one retry after a leader change.
 const SENDS_MAX: u32 = 2;
-/// In a refusal of a node that does not lead: nothing was done.
+/// Marks an error response from a node that is not the leader. The request had no effect.
 const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
-/// Where a request is to go, once that is known.
+/// The destination of a request.
 enum Way {
-    /// This node answers: it leads, or is in no swarm and says so.
+    /// Handle locally: this node is the leader, or is in no swarm and reports that.
     Here,
     At(Contact),
 }
 
-/// How long a request may wait, for what.
+/// Timeouts for finding a leader and for its response.
 #[derive(Clone, Copy)]
 struct Patience {
-    /// `None`: as long as [`Backend::leader_wait`] says.
+    /// `None` uses [`Backend::leader_wait`].
     leader: Option<Duration>,
     answer: Duration,
 }
 
 impl Patience {
-    /// Returns when a wait for a leader that `began` then ends. That moves later
-    /// when this node learns, meanwhile, that links stall.
+    /// Returns the deadline of a wait for a leader that started at `began`. The deadline moves
+    /// later if this node detects stalling links in the meantime.
     async fn deadline<B: Backend>(self, node: &B, began: Instant) -> Instant {
         match self.leader {
             Some(patience) => began + patience,
@@ -59,26 +58,26 @@ impl Patience {
     }
 }
 
-/// The patience of a request that only the leader can answer.
+/// Timeouts for a request that only the leader can handle.
 const LONG: Patience = Patience {
     leader: None,
     answer: ANSWER_PATIENCE,
 };
 
-/// Of one that only adds to what is known here.
+/// Timeouts for an optional request, which only supplements local state.
 const SHORT: Patience = Patience {
     leader: Some(FETCH_PATIENCE),
     answer: FETCH_ANSWER_PATIENCE,
 };
 
-/// Looks for a leader until a moment.
+/// Waits for a leader until a deadline.
 struct Search<'a, B> {
     node: &'a B,
     began: Instant,
     patience: Patience,
-    /// Whether this node's own lead must be certain.
+    /// Whether this node must confirm its own leadership before handling the request.
     confirm: bool,
-    /// Others are not asked for another node.
+    /// Set for requests from other nodes, which are not forwarded again.
     only_here: bool,
 }
 
@@ -94,7 +93,7 @@ impl<'a, B: Backend> Search<'a, B> {
     }
 
     /// # Errors
-    /// There is no leader in reach, or this node's state is locked.
+    /// No leader is reachable, or this node's state is locked.
     async fn way(&self) -> Result<Way> {
         loop {
             match self.node.leader().await {
@@ -102,7 +101,7 @@ impl<'a, B: Backend> Search<'a, B> {
                     let swarm = self.node.facts().await.swarm;
                     return match swarm.state {
                         SwarmState::Locked => Err(Error::unavailable(LOCKED)),
-                        // It was removed, and says so.
+                        // The node was removed from the swarm; report that.
                         SwarmState::Error => Err(Error::unavailable(swarm.error)),
                         _ => Ok(Way::Here),
                     };
@@ -114,7 +113,7 @@ impl<'a, B: Backend> Search<'a, B> {
                 Leadership::Here | Leadership::At(_) | Leadership::Unknown => {}
             }
             if self.only_here || self.is_over().await {
-                // This manager may be unable to lead because of its disk.
+                // A disk problem may be what keeps this manager from becoming leader.
                 let trouble = self.node.disk_trouble().await;
                 return Err(Error::unavailable(match trouble {
                     Some(trouble) => format!("{NO_LEADER} On this node: {trouble}"),
@@ -138,7 +137,7 @@ impl<'a, B: Backend> Search<'a, B> {
         confirmed.or(late).await
     }
 
-    /// After a failure that allows another try.
+    /// Waits before a retry, or returns `failed` if the deadline has passed.
     async fn pause(&self, failed: Error) -> Result<()> {
         if self.is_over().await {
             return Err(failed);
@@ -152,13 +151,13 @@ fn is_safe(method: &Method) -> bool {
     *method == Method::GET || *method == Method::HEAD
 }
 
-/// Answers a request about the swarm.
+/// Handles a swarm request on the leader, forwarding it if necessary.
 pub(super) async fn answer<B: Backend>(
     node: B,
     handler: Handler<B>,
     mut asked: Asked,
 ) -> Result<Reply> {
-    // The largest of them is a config of 1000 KiB.
+    // Buffer the body. The largest is a config of 1000 KiB.
     let body = Bytes::from(whole(&mut asked.body, JSON_BYTES_MAX).await?);
     let head = Head {
         method: asked.head.method.clone(),
@@ -167,7 +166,7 @@ pub(super) async fn answer<B: Backend>(
     };
     let origin = asked.origin;
     let search = Search::new(&node, &head.method, origin, LONG);
-    // Nothing was done when the loop ends with an error, or goes round.
+    // The loop repeats or breaks with an error only if the request had no effect.
     let error = loop {
         match find(&node, origin, &head, &body, LONG).await {
             Ok(Some(answered)) => return Ok(answered.into_reply(None)),
@@ -195,7 +194,7 @@ fn is_for_lack_of_leader(error: &Error) -> bool {
     error.message == NO_LEADER || error.message.starts_with(NOT_THE_LEADER)
 }
 
-/// The leader's answer; `None`: it is this node's to give.
+/// Sends the request to the leader. Returns `None` if this node must handle it.
 async fn find<B: Backend>(
     node: &B,
     origin: Origin,
@@ -230,7 +229,7 @@ async fn find<B: Backend>(
                 if sends == SENDS_MAX {
                     return Err(error.within(NO_LEADER));
                 }
-                // It took its time to be lost; the next one has its own.
+                // Detecting the loss took time, so restart the wait for the next leader.
                 search.began = Instant::now();
                 search.pause(error).await?;
             }
@@ -238,11 +237,11 @@ async fn find<B: Backend>(
     }
 }
 
-/// Has the leader do something for a client of this node. `None`: this node
-/// leads, or is in no swarm, and does it itself.
+/// Sends a request to the leader on behalf of a local client. Returns `None` if this node is the
+/// leader or is in no swarm, and must handle the request itself.
 ///
 /// # Errors
-/// The leader's refusal, or that there is none in reach.
+/// The leader rejects the request, or no leader is reachable.
 pub(in crate::api) async fn ask<B: Backend>(
     node: &B,
     method: Method,
@@ -261,13 +260,13 @@ pub(in crate::api) async fn ask<B: Backend>(
     }
 }
 
-/// What the leader answers to a GET; `None` as above. It waits for no election.
+/// Sends a GET to the leader without waiting for an election. Returns `None` as `ask` does.
 pub(in crate::api) async fn fetch<B: Backend>(node: &B, uri: &str) -> Result<Option<Answered>> {
     let head = Head::new(Method::GET, uri)?;
     find(node, Origin::Client, &head, &Bytes::new(), SHORT).await
 }
 
-/// The same, as a value.
+/// Like `fetch`, but deserializes the response.
 pub(in crate::api) async fn fetch_value<B, T>(node: &B, uri: &str) -> Result<Option<T>>
 where
     B: Backend,

@@ -1,13 +1,12 @@
-//! Requests that another node answers: the swarm's by its leader, a
-//! container's by the node that has it.
+//! Forwards swarm requests to the leader and container requests to the container's node.
 //!
-//! Owns the table of who answers what, the way there and back (status,
-//! headers, bodies, connections that change hands), and what a client is told
-//! when there is no way. Invariant: a request is passed on once at most. What
-//! another node passed on is answered here or refused, so that nodes that
-//! believe different things send nothing in circles; and another node gets
-//! only what a client anywhere may ask of the whole swarm, never this node's
-//! own business. Knows nothing of what the handlers do.
+//! Decides which node handles a route, proxies the status, headers, bodies and upgraded
+//! connections, and reports an unreachable target to the client.
+//!
+//! Invariants:
+//! - A request is forwarded at most once. A forwarded request is handled here or rejected, so nodes
+//!   with different views of the cluster cannot create a loop.
+//! - Other nodes can use only swarm-wide routes, never this node's local ones.
 
 mod container;
 mod leader;
@@ -27,7 +26,7 @@ use crate::backend::Backend;
 use crate::error::{Error, Result};
 use hyper::Method;
 
-/// What a worker with access `read` may GET.
+/// Routes that a worker with `read` access may GET.
 const READABLE: [&str; 9] = [
     "/events",
     "/nodes",
@@ -40,7 +39,7 @@ const READABLE: [&str; 9] = [
     "/tasks/{id}",
 ];
 
-/// Answers here, or has it answered.
+/// Handles a request locally or forwards it.
 pub(super) async fn answer<B: Backend>(
     node: B,
     execs: &Execs,
@@ -63,7 +62,7 @@ pub(super) async fn answer<B: Backend>(
     }
 }
 
-/// Refuses what the swarm's worker access does not allow.
+/// Rejects requests that the swarm's worker access setting does not allow.
 fn check_access(asked: &Asked, pattern: &str) -> Result<()> {
     let is_readable = asked.head.method == Method::GET && READABLE.contains(&pattern);
     let setting = match asked.origin {
@@ -80,8 +79,8 @@ fn check_access(asked: &Asked, pattern: &str) -> Result<()> {
     )))
 }
 
-/// What a worker needs for containers of its own: the swarm's networks, and
-/// addresses on them; and whose bundles the swarm takes, without its tokens.
+/// Returns true for requests that a worker needs for its own containers: swarm networks, addresses
+/// on them, and the bundle signing keys (`/swarm` without its tokens).
 fn is_for_containers(asked: &Asked) -> bool {
     let path = asked.head.uri.path();
     let is_read = asked.head.method == Method::GET;

@@ -1,8 +1,9 @@
-//! Where containers, tasks and execs are.
+//! Locates containers, tasks and execs in the cluster.
 //!
-//! The leader knows where every task runs; each node knows its own containers,
-//! and where the execs are that it had made elsewhere. Invariant: what is
-//! remembered is bounded; an exec that fell out is `No such exec instance`.
+//! The leader knows where every task runs. Each node knows its own containers and the execs that it
+//! created on other nodes.
+//!
+//! Invariant: the list of remote execs is bounded. An evicted exec yields `No such exec instance`.
 
 use super::leader::fetch_value;
 use crate::api::call::{Call, Origin};
@@ -16,11 +17,10 @@ use skep_control::engine::Contact;
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
-/// Execs on other nodes that are remembered: a client starts its own within
-/// moments.
+/// Maximum remote execs to track. Clients start an exec right after creating it.
 const EXECS_MAX: usize = 1024;
 
-/// Which node made which exec, oldest first.
+/// The node of each remote exec, oldest first.
 #[derive(Default)]
 pub(in crate::api) struct Execs(Mutex<VecDeque<(String, Contact)>>);
 
@@ -40,12 +40,12 @@ impl Execs {
     }
 }
 
-/// What other nodes ask the leader. Theirs only: no client needs it.
+/// Registers the route by which other nodes query the leader. Clients do not need it.
 pub(in crate::api) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/places/{id}", place);
 }
 
-/// Where to find a container or task: `{"Here": true}` or the node's contact.
+/// Responds with the location of a container or task: `{"Here": true}` or the node's contact.
 async fn place<B: Backend>(call: Call<B>) -> Result<Reply> {
     let wanted = call.param("id");
     match find(&call.node, call.origin, wanted).await? {
@@ -63,11 +63,11 @@ pub(super) enum Found {
     Nowhere,
 }
 
-/// Looks here first. A short name (`web.2`) is that of a slot's newest task,
-/// which may be elsewhere while an older one's container is still here.
+/// Locates a container, checking this node first. A short name (`web.2`) refers to the slot's
+/// newest task, which may run elsewhere while an older task's container is still here.
 ///
 /// # Errors
-/// The name is ambiguous here.
+/// The name is ambiguous on this node.
 pub(super) async fn find<B: Backend>(node: &B, origin: Origin, wanted: &str) -> Result<Found> {
     let local = match node.container(wanted, false).await {
         Ok(container) if !is_short_name(wanted, &container) => return Ok(Found::Here),
@@ -84,17 +84,17 @@ pub(super) async fn find<B: Backend>(node: &B, origin: Origin, wanted: &str) -> 
     Ok(ask(node, wanted).await.map_or(local, Found::At))
 }
 
-/// Whether it was found by its slot only.
+/// Returns whether `wanted` matched the container only by its slot name.
 fn is_short_name(wanted: &str, container: &Container) -> bool {
     let wanted = wanted.strip_prefix('/').unwrap_or(wanted);
     let rest = container.name.strip_prefix(wanted);
     rest.is_some_and(|rest| rest.starts_with('.'))
 }
 
-/// Asks the leader; nothing it does not know, and nothing without one, is
-/// anywhere.
+/// Queries the leader for a container's node. Returns `None` if the container is unknown or there
+/// is no leader.
 async fn ask<B: Backend>(node: &B, wanted: &str) -> Option<Contact> {
-    // Nobody waits for an election to hear that there is no such container.
+    // Do not wait for an election just to report that the container does not exist.
     let Leadership::At(leader) = node.leader().await else {
         return None;
     };
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_name_is_a_slots() {
+    fn recognizes_a_slot_name_as_a_short_name() {
         let container = Container {
             name: "web.2.abc".into(),
             ..Container::default()
