@@ -1,39 +1,38 @@
-//! Holds a fenced container to its lease. An agent that hears no leader stops
-//! such a container by itself; one that is gone, or hangs, does not, and the
-//! container's successor must not meet it.
+//! Enforces the lease of a fenced container. An agent that loses contact with the leader stops such
+//! a container itself. The shim covers for a dead or hung agent, so that the container never
+//! overlaps with its replacement.
 //!
-//! Invariant: only an answer of the leader makes a lease longer. It lasts as it
-//! was last read: a machine that is out of files for a moment ends nothing.
+//! Invariant: only a response from the leader extends a lease. If the lease file cannot be read
+//! (say, for lack of descriptors), the last expiry read still applies.
 
 use super::monitor::Monitor;
 use super::wire::Lease;
 use rustix::event::Timespec;
 use skep_control::model::FENCE_GRACE_MS;
 
-/// Milliseconds between two looks at most: a machine that sleeps does so for
-/// longer than its timers tell, and a lease ends meanwhile. Each is a try to read
-/// the lease, several before it is over.
+/// Maximum milliseconds between checks. Timers do not count suspended time, but leases expire
+/// during it. Each check rereads the lease, so there are several attempts before expiry.
 const LOOK_MS: u64 = 1_000;
 
-/// Milliseconds that an agent has ahead which lives: it stops the container when
-/// the lease is over, and knows better why.
+/// Milliseconds that the shim waits after expiry, so that a live agent stops the container first
+/// and records a more precise reason.
 const AHEAD_MS: u64 = 300;
 
-/// Why it was stopped.
+/// The reason recorded when the shim stops the container.
 const OVER: &str = "no agent renewed its lease, and the service is fenced";
 
-/// A lease under watch.
+/// A lease that the shim enforces.
 pub(super) struct Held {
     lease: Lease,
-    /// Its end, as last read. Milliseconds of the boot clock, as all here.
+    /// Expiry, as last read. All times here are milliseconds of `CLOCK_BOOTTIME`.
     until: u64,
-    /// When it is read again.
+    /// When to reread the lease file.
     read_at: u64,
-    /// The container was told to stop.
+    /// The stop signal has been sent.
     is_told: bool,
 }
 
-/// What is to be done to the container now.
+/// The action to take on the container now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Due {
     Nothing,
@@ -51,7 +50,7 @@ impl Held {
         }
     }
 
-    /// What is due, and how long to wait until the next look.
+    /// Returns the action that is due and the milliseconds until the next check.
     fn look(&mut self, now: u64) -> (Due, u64) {
         let is_over = self.until.saturating_add(AHEAD_MS) <= now;
         if !self.is_told && (is_over || self.read_at <= now) {
@@ -76,8 +75,8 @@ impl Held {
 }
 
 impl Monitor {
-    /// Stops a container whose lease is over, as its agent would. Returns how
-    /// long it may be waited for anything else; `None`: there is no lease.
+    /// Stops the container if its lease has expired, as the agent would. Returns the timeout for
+    /// the next poll, or `None` if there is no lease.
     pub(super) fn keep_lease(&mut self) -> Option<Timespec> {
         let held = self.lease.as_mut()?;
         let (due, wait_ms) = held.look(now());
@@ -100,8 +99,8 @@ impl Monitor {
     }
 }
 
-/// The clock that runs on while the machine sleeps; the agent's engine has the
-/// same.
+/// Returns `CLOCK_BOOTTIME` in milliseconds. It counts suspended time; the agent's engine uses the
+/// same clock.
 pub(super) fn now() -> u64 {
     let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let millis = at.tv_sec.saturating_mul(1000) + at.tv_nsec / 1_000_000;
@@ -113,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_renewed_runs_and_what_is_not_is_stopped_and_then_killed() {
+    fn an_expired_lease_stops_and_then_kills_the_container() {
         let name = format!("skep-lease-{}", std::process::id());
         let file = std::env::temp_dir().join(name);
         let renew = |until: u64| std::fs::write(&file, until.to_string()).unwrap();
@@ -127,12 +126,12 @@ mod tests {
         std::fs::remove_file(&file).unwrap();
         assert_eq!(held.look(5_000), (Due::Nothing, LOOK_MS), "not read once");
         assert_eq!(held.look(5_900), (Due::Nothing, 100 + AHEAD_MS));
-        // An agent that was away came back in time.
+        // The agent came back and renewed the lease in time.
         renew(9_000);
         assert_eq!(held.look(6_000 + AHEAD_MS), (Due::Nothing, LOOK_MS));
         let left = FENCE_GRACE_MS - AHEAD_MS;
         assert_eq!(held.look(9_000 + AHEAD_MS), (Due::Stop, left));
-        // Too late: its successor may be on its way.
+        // This renewal is too late: a replacement may already be starting.
         renew(20_000);
         assert_eq!(held.look(9_001 + AHEAD_MS), (Due::Nothing, left - 1));
         let killed = 9_000 + FENCE_GRACE_MS;

@@ -1,10 +1,8 @@
-//! Making the container, and the processes that join it: the only place that
-//! calls libcontainer.
+//! Creates the container and its exec processes. This is the only caller of libcontainer.
 //!
-//! It runs in a process of its own, forked off the shim and gone when the
-//! program runs: libcontainer's memory, its low oom score and its being not
-//! dumpable go with it, and the shim stays as small as it was born. What it
-//! leaves behind is the shim's child, because the shim is a subreaper.
+//! It runs in a child of the shim that exits once the program has started. libcontainer's memory,
+//! low OOM score and non-dumpable flag therefore do not affect the shim. The new process is
+//! reparented to the shim, which is a subreaper.
 
 use super::binds::Late;
 use super::executor::{Confined, reason, start_failure};
@@ -24,7 +22,7 @@ use std::str::FromStr;
 /// As in runc, containers do not inherit the agent's umask.
 const UMASK: rustix::fs::Mode = rustix::fs::Mode::from_raw_mode(0o022);
 
-/// Where a shim keeps what lives as long as its container.
+/// The OCI bundle directory. It holds the files that exist only while the container runs.
 #[derive(Clone, Debug)]
 pub(super) struct Bundle(pub(super) PathBuf);
 
@@ -32,8 +30,7 @@ impl Bundle {
     pub(super) fn of(launch: &Launch) -> Self {
         Self(launch.run_dir.join(&launch.id))
     }
-    /// Takes it away. Only an empty mount point may go: never delete through a
-    /// mount.
+    /// Removes the bundle, unless the root mount point is in use. Never deletes through a mount.
     pub(super) fn remove(&self) {
         let root = self.root();
         if !root.exists() || std::fs::remove_dir(&root).is_ok() {
@@ -46,7 +43,7 @@ impl Bundle {
     pub(super) fn links(&self) -> PathBuf {
         self.0.join("l")
     }
-    /// /dev/shm of the container whose IPC is shared.
+    /// Mount point for the /dev/shm of the container whose IPC namespace is shared.
     pub(super) fn shm(&self) -> PathBuf {
         self.0.join("shm")
     }
@@ -57,20 +54,20 @@ impl Bundle {
     pub(super) fn spec(&self) -> PathBuf {
         self.0.join("config.json")
     }
-    /// The compiled filter, for those who join; absent when unconfined.
+    /// The compiled seccomp filter, for execs. Absent if the container is unconfined.
     pub(super) fn filter(&self) -> PathBuf {
         self.0.join("filter")
     }
     pub(super) fn console(&self) -> PathBuf {
         self.0.join("console.sock")
     }
-    /// This very binary, bound to a name that outlives its own.
+    /// A bind mount of this binary, which stays valid if the binary is replaced.
     pub(super) fn init(&self) -> PathBuf {
         self.0.join("init")
     }
 }
 
-/// The container's ends of its stdio; none of them with a terminal.
+/// The container's ends of its stdio. All are `None` with a terminal.
 #[derive(Default)]
 pub(super) struct Ends {
     pub(super) stdin: Option<OwnedFd>,
@@ -79,7 +76,8 @@ pub(super) struct Ends {
 }
 
 impl Ends {
-    /// A process that is not root may open /dev/stdout again only if it is its.
+    /// Changes the owner of the pipes. A non-root process can reopen /dev/stdout only if it owns
+    /// the pipe.
     fn give_to(&self, uid: u32, gid: u32) {
         let owner = (
             rustix::fs::Uid::from_raw(uid),
@@ -105,7 +103,7 @@ fn refused(error: &Error) -> Failure {
     }
 }
 
-/// Docker's exit codes by the words of the reason, as dockerd decides them.
+/// Derives Docker's exit code from the error text, as dockerd does.
 fn create_failure(tenant: bool, reason: &str) -> Failure {
     let lower = reason.to_lowercase();
     let code = if lower.contains("no such file") || lower.contains("executable file not found") {
@@ -118,9 +116,8 @@ fn create_failure(tenant: bool, reason: &str) -> Failure {
     start_failure(tenant, code, reason)
 }
 
-/// Why there is no container. libcontainer tells that its root could not be
-/// prepared, or a file of /proc not opened, but not by which mount or sysctl:
-/// the usual mistakes are looked for.
+/// Explains a failed creation. libcontainer does not report which mount or sysctl failed, so this
+/// checks for the common mistakes.
 fn not_made(inputs: &oci::Inputs, reason: &str) -> Failure {
     let host = &inputs.create.host;
     let sysctl = facts::unknown_sysctl(host).filter(|_| reason.contains("subpath in procfs"));
@@ -140,16 +137,16 @@ fn not_prepared(refusal: &mountpoints::Refusal) -> Failure {
     if !refusal.is_mismatch {
         return create_failure(false, &refusal.message);
     }
-    // Docker's code for this alone: else what is no folder gives 126.
+    // Docker uses 127 for this case only; other "not a directory" errors give 126.
     let mut failure = start_failure(false, 127, &refusal.message);
     failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
                         Check if the specified host path exists and is the expected type";
     failure
 }
 
-/// A tmpfs and the word among its options that is no flag of any mount.
+/// Returns the target and the option of the first tmpfs that has an unknown mount flag.
 fn odd_option(host: &HostConfig) -> Option<(&str, &str)> {
-    // The kernel's own for a tmpfs; the others have a value.
+    // The kernel's tmpfs options that take no value.
     const KNOWN: [&str; 4] = ["", "noswap", "inode32", "inode64"];
     let is_odd = |word: &&str| {
         let is_flag = MountOption::from_str(word).is_ok() || MountRecursive::from_str(word).is_ok();
@@ -173,7 +170,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Makes and starts the container; tells `verdict` and ends the process.
+/// Creates and starts the container, reports the result to `verdict` and exits.
 pub(super) fn make(launch: &Launch, late: &[Late], ends: Ends, verdict: &Verdict) -> ! {
     match create(launch, late, ends, verdict) {
         Ok(started) => verdict.start(started),
@@ -251,15 +248,15 @@ fn create(
     })
 }
 
-/// Creates the working directory in a container that waits for its start, and puts it
-/// into the spec for later execs.
+/// Creates the working directory in a created, not yet started container, and writes it to the spec
+/// for later execs.
 fn make_late_cwd(bundle: &Bundle, plan: &mut Plan, pid: i32, cwd: &Path) -> std::io::Result<()> {
     facts::make_folder(Path::new(&format!("/proc/{pid}/root")), cwd)?;
     plan.spec["process"]["cwd"] = cwd.to_string_lossy().into();
     std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)
 }
 
-/// Whether the spec's permitted set holds more than the process shall keep.
+/// Returns true if the spec temporarily permits more capabilities than the process keeps.
 fn lent(spec: &serde_json::Value) -> bool {
     let set = |name: &str| spec.pointer(&format!("/process/capabilities/{name}"));
     set("permitted") != set("bounding")
@@ -290,7 +287,7 @@ fn builder(
     Ok(builder)
 }
 
-/// The spec for libcontainer, and the filter for those who join later.
+/// Writes the spec for libcontainer and the seccomp filter for later execs. Returns the filter.
 fn write_plan(bundle: &Bundle, plan: &Plan) -> std::io::Result<Vec<seccomp::Instruction>> {
     std::fs::create_dir_all(bundle.state())?;
     std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)?;
@@ -315,16 +312,16 @@ fn read_filter(bundle: &Bundle) -> std::io::Result<Vec<seccomp::Instruction>> {
     Ok(words.into_iter().map(instruction).collect())
 }
 
-/// A process that joins a running container.
+/// Parameters of an exec in a running container.
 pub(super) struct Joining<'a> {
     pub(super) id: &'a str,
     pub(super) bundle: &'a Bundle,
-    /// The container's first process.
+    /// PID of the container's init process.
     pub(super) init: i32,
     pub(super) spec: &'a ExecSpec,
     /// The container's `--group-add`.
     pub(super) group_add: &'a [String],
-    /// Names this exec's files in the bundle.
+    /// Used in the names of this exec's files in the bundle.
     pub(super) number: u64,
 }
 
@@ -333,13 +330,13 @@ impl Joining<'_> {
         self.bundle.0.join(format!("console-{}.sock", self.number))
     }
 
-    /// A state of libcontainer's that is this exec's alone, and goes with it: it leaves
-    /// a socket there each time, and health checks would fill the run folder with them.
+    /// Returns a temporary libcontainer state directory for this exec. libcontainer leaves a socket
+    /// behind for each exec, so health checks would otherwise fill the run directory.
     fn state(&self) -> PathBuf {
         self.bundle.0.join(format!("exec-{}", self.number))
     }
 
-    /// Makes that; gives the file in it that says `process`.
+    /// Creates the state directory and writes `process` into it. Returns that file's path.
     fn prepare(&self, process: &serde_json::Value) -> std::io::Result<PathBuf> {
         const STATE: &str = "state.json";
         let (own, file) = (
@@ -355,18 +352,18 @@ impl Joining<'_> {
         Ok(file)
     }
 
-    /// Where the first process has moved below the container's cgroup, as systemd and
-    /// dockerd do: version 2 lets nobody into one that has controllers for others.
+    /// Returns the child cgroup that the init process has moved to, as systemd and dockerd do.
+    /// Cgroup v2 allows no processes in a cgroup that enables controllers for its children.
     fn sub_cgroup(&self, spec: &serde_json::Value) -> Option<String> {
         let own = spec.pointer("/linux/cgroupsPath")?.as_str()?;
         let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.init)).ok()?;
-        // Version 1 has a line for each hierarchy before that one.
+        // On cgroup v1 the file does not start with `0::`.
         let (_, below) = groups.strip_prefix("0::")?.split_once(&format!("{own}/"))?;
         Some(below.trim_end().to_owned())
     }
 }
 
-/// Starts a process in the container; tells `verdict` and ends the process.
+/// Starts a process in the container, reports the result to `verdict` and exits.
 pub(super) fn join(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> ! {
     rustix::process::umask(UMASK);
     let entered = enter(joining, ends, verdict);
@@ -439,7 +436,7 @@ fn enter(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> Result<i32, Fa
         .map_err(|e| create_failure(true, &overheard.explain(chain(&e))))
 }
 
-/// Mounts the root; in the shim itself, whose mount namespace it lives in.
+/// Mounts the root file system. Runs in the shim itself, whose mount namespace holds the mount.
 pub(super) fn mount_root(launch: &Launch) -> Result<(), Failure> {
     let bundle = Bundle::of(launch);
     let own = rootfs::Own::of(&launch.task_dir);

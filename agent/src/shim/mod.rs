@@ -1,27 +1,24 @@
-//! The monitor of one container, and the face by which the agent drives it.
+//! The per-container monitor process (shim) and the agent's client for it.
 //!
-//! Owns: making a container with libcontainer (its only caller), the
-//! container's stdio, log ring, exit record and exec'd processes, and the
-//! reading and writing of its cgroup. One shim process per container, started
-//! by re-executing this binary, single-threaded from birth to end, in a
-//! session and a mount namespace of its own: the agent may be killed and
-//! replaced at any moment and neither the container nor a line of its output
-//! notices.
+//! The shim creates the container with libcontainer (nothing else calls it) and owns its
+//! stdio, log ring, exit record, execs and cgroup. Each shim is a re-execution of this
+//! binary, always single-threaded, with its own session and mount namespace. The agent can
+//! be killed or replaced at any time without affecting the container or losing output.
 //!
-//! Invariant: a container that has ended has an exit record before anybody is
-//! told, and no shim. A shim therefore never waits for an agent. The record is
-//! synced right after: a power cut in between ends whatever it was about.
+//! Invariant: the shim writes the exit record before it notifies any client, and then
+//! exits without waiting for an agent. The record is fsynced right after the notification;
+//! a power loss in between would have ended the container anyway.
 //!
-//! Does not know: images, networks (a namespace is a path), volumes (a mount
-//! is a source and a target), services, restart policies.
+//! The shim has no notion of images, networks, volumes, services or restart policies. It
+//! gets a network namespace as a path, and a mount as a source and a target.
 //!
 //! ```text
-//! agent (threads)                       shim (one thread)
-//! client::launch ── Launch on fd 0 ──►  mount overlay, fork the maker
-//!                                          maker: libcontainer, then gone
-//!                ◄── Started | Failed ──  poll loop: stdio, SIGCHLD, socket
-//! client::connect ── RUN/shim/<id>.sock ─► state, wait, signal, attach, exec
-//!                                        exit: TASK/exit, then the shim ends
+//!  agent (threads)                       shim (one thread)
+//!  client::launch ── Launch on fd 0 ──►  mount overlay, fork the maker
+//!                                          maker: runs libcontainer, exits
+//!                 ◄── Started | Failed ──  poll loop: stdio, SIGCHLD, socket
+//!  client::connect ── RUN/shim/<id>.sock ─► state, wait, signal, attach, exec
+//!                                        exit: write TASK/exit, shim exits
 //! ```
 
 mod binds;

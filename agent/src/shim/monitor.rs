@@ -1,13 +1,12 @@
-//! The shim's one loop: the container's output to its log and its clients,
-//! clients' input to it, the deaths of children, requests on the socket.
+//! The shim's event loop. It copies container output to the log and to clients, forwards client
+//! input, reaps children and serves the control socket.
 //!
-//! Backpressure: the log takes everything at once. A client that does not read
-//! what it attached to makes the shim stop reading that process, and thereby
-//! the process stop, as under dockerd; but only for [`STALL`]: then the client
-//! is cut off. A container nobody is attached to never waits.
+//! Backpressure: if an attached client stops reading, the shim stops reading that process's output,
+//! which blocks the process, as under dockerd. After [`STALL`] the client is disconnected.
+//! Otherwise the container waits only while the log writer reports that it is full.
 //!
-//! A full or broken disk does not stop a container either: its output is then
-//! lost, and the exit record says so.
+//! A full or broken disk does not block the container. The output is lost, and the exit record
+//! reports the error.
 
 use super::client_side::{Client, Role};
 use super::kernel;
@@ -32,33 +31,33 @@ use std::time::{Duration, Instant};
 /// How long a client may leave its output unread.
 const STALL: Duration = Duration::from_secs(10);
 
-/// How long a log server may take for the rest after the container's end.
+/// How long to keep sending to a log server after the container has exited.
 const LOG_STALL: Duration = Duration::from_secs(3);
 
-/// Connections at once: an agent holds one to wait and a few for streams.
+/// Maximum number of connections. An agent uses one to wait for the exit and a few for streams.
 const CLIENTS_MAX: usize = 192;
 
-/// So many of them may stay, as those of shells that nobody ended: the rest is for who
-/// stops the container.
+/// Limit for long-lived connections, such as abandoned shells. The remainder is reserved so that
+/// the container can still be stopped.
 pub(super) const STAYING_MAX: usize = CLIENTS_MAX - 16;
 
-/// Exit codes of execs kept for who asks late.
+/// Number of exec exit codes kept for late wait requests.
 const FINISHED_MAX: usize = 64;
 
-/// Children reaped before it was known whose they were.
+/// Number of exit codes kept for children reaped before their exec's PID was known.
 const STRANGERS_MAX: usize = 32;
 
-/// Chunks read after the container's end: twice what its two pipes can hold.
+/// Maximum chunks read per stream after exit: twice the capacity of the two pipes.
 const DRAIN_CHUNKS_MAX: usize = 64;
 
-/// Bytes of the loop's buffer: a chunk and its tag. It stays for the shim's
-/// life; what is larger (a request) gets memory of its own for a moment.
+/// Size of the loop's permanent buffer: one chunk plus its tag byte. Requests can be larger and get
+/// a temporary buffer.
 pub(super) const BUFFER_BYTES: usize = CHUNK_BYTES_MAX + 1;
 
-/// The container's own number; execs count from 1.
+/// The process number of the container itself. Execs count from 1.
 pub(super) const CONTAINER: u64 = 0;
 
-/// Wall nanoseconds since 1970.
+/// Returns the wall-clock time in nanoseconds since the Unix epoch.
 pub(super) fn wall() -> i64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     now.tv_sec
@@ -66,7 +65,7 @@ pub(super) fn wall() -> i64 {
         .saturating_add(now.tv_nsec)
 }
 
-/// Whether there is a shim for this container, though its queue may be full.
+/// Returns true if a shim listens for this container, even if its backlog is full.
 pub(super) fn alive(run_dir: &Path, id: &str) -> bool {
     match super::client::dial(run_dir, id) {
         Err(error) => error == rustix::io::Errno::AGAIN,
@@ -74,10 +73,10 @@ pub(super) fn alive(run_dir: &Path, id: &str) -> bool {
     }
 }
 
-/// The control socket, bound and listening.
+/// Binds the control socket and starts listening.
 pub(super) fn bind(run_dir: &Path, id: &str) -> std::io::Result<OwnedFd> {
     let name = format!("{id}.sock");
-    // Relative: the whole path may be longer than an address can be.
+    // Bind a relative name: the full path may be too long for a socket address.
     std::env::set_current_dir(run_dir)?;
     let _ = std::fs::remove_file(&name);
     let socket = net::socket_with(
@@ -110,7 +109,7 @@ pub(super) struct Starting {
     pub(super) pending: Pending,
 }
 
-/// Who is ready.
+/// Identifies a polled descriptor.
 enum Token {
     Children,
     Listener,
@@ -121,7 +120,7 @@ enum Token {
     Log,
 }
 
-/// Everything a shim knows.
+/// The state of a shim.
 pub(super) struct Monitor {
     pub(super) id: String,
     pub(super) bundle: Bundle,
@@ -131,7 +130,7 @@ pub(super) struct Monitor {
     pub(super) group_add: Vec<String>,
     pub(super) started: Started,
     pub(super) stdin_once: bool,
-    /// Nobody else dies with the first process: they have to be killed.
+    /// The PID namespace is shared, so other processes survive init and must be killed.
     pub(super) shared_pids: bool,
     pub(super) listener: OwnedFd,
     pub(super) children: OwnedFd,
@@ -192,8 +191,8 @@ impl Monitor {
         }
     }
 
-    /// Clients whose connections came with the launch are attached from the
-    /// container's first byte.
+    /// Attaches the clients that were passed with the launch. They receive all output from the
+    /// first byte.
     pub(super) fn attach_waiting(&mut self, waiting: &[Attach], connections: Vec<OwnedFd>) {
         for (attach, fd) in waiting.iter().zip(connections) {
             self.numbers += 1;
@@ -205,7 +204,7 @@ impl Monitor {
 
     pub(super) fn run(mut self) -> ! {
         rootfs::forget_namespaces();
-        // From here on it mostly waits.
+        // Release code pages: from here on the shim is mostly idle.
         text::let_go();
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -228,7 +227,7 @@ impl Monitor {
                     }
                     Token::Verdict(number) => self.judge(number),
                     Token::Client(id) => self.serve(id, ready, &mut buffer),
-                    // Below, as what waits for the next try.
+                    // Handled by `log.send()` below, together with retries.
                     Token::Log => {}
                 }
             }
@@ -243,7 +242,8 @@ impl Monitor {
         self.processes.iter_mut().find(|p| p.number == number)
     }
 
-    /// What is ready; nothing when `patience`, a second at most, is over.
+    /// Polls and returns the ready descriptors. Returns none after the timeout `patience`, which is
+    /// at most one second.
     fn wait(&self, patience: Option<Timespec>) -> Vec<(Token, PollFlags)> {
         let mut fds = vec![
             PollFd::new(&self.children, PollFlags::IN),
@@ -310,7 +310,8 @@ impl Monitor {
         }
     }
 
-    /// Moves one chunk from a process to the log and its clients.
+    /// Copies one chunk of output to the log and the attached clients. Returns false if there was
+    /// none.
     fn pump(&mut self, number: u64, source: Source, buffer: &mut [u8]) -> bool {
         let Some((tag, space)) = buffer.split_first_mut() else {
             return false;
@@ -345,7 +346,7 @@ impl Monitor {
         true
     }
 
-    /// What a client says or that it is gone.
+    /// Handles a poll event of a client: a request, input, writability or disconnect.
     fn serve(&mut self, id: u64, ready: PollFlags, buffer: &mut [u8]) {
         let Some(client) = self.clients.iter_mut().find(|c| c.id == id) else {
             return;
@@ -383,8 +384,7 @@ impl Monitor {
         self.clients.retain(|c| !c.is_dead());
     }
 
-    /// A client's input has ended: the process's does too for an exec, and
-    /// for a container that reads one client's only.
+    /// Handles EOF from a client. Closes the stdin of an exec, or of a container with `StdinOnce`.
     fn end_input(&mut self, number: u64) {
         let ends = number != CONTAINER || self.stdin_once;
         if let Some(process) = self.process(number)
@@ -395,7 +395,7 @@ impl Monitor {
         }
     }
 
-    /// Reaps all children; the container's status when it is among them.
+    /// Reaps all exited children. Returns the container's exit code and signal if it has exited.
     fn reap(&mut self, buffer: &mut [u8]) -> Option<(i32, i32)> {
         use rustix::process::{WaitOptions, wait};
         let mut information = [0; 128];
@@ -413,8 +413,8 @@ impl Monitor {
             match number {
                 Some(CONTAINER) => ended = Some((code, signal)),
                 Some(number) => self.exec_ended(number, code, buffer),
-                // Nobody asks for them later: the kernel gives their numbers
-                // again, and a new exec would seem to have ended as they did.
+                // Do not record unknown PIDs here: the kernel reuses them, and a later exec could
+                // appear to have exited already.
                 None if self.starting.is_empty() => {}
                 None => {
                     self.strangers.push_back((pid, code));
@@ -427,7 +427,7 @@ impl Monitor {
         ended
     }
 
-    /// Reads what a process has left behind.
+    /// Reads the remaining output of an exited process.
     fn drain(&mut self, number: u64, buffer: &mut [u8]) {
         for source in [Source::Stdout, Source::Stderr] {
             for _ in 0..DRAIN_CHUNKS_MAX {
@@ -456,7 +456,7 @@ impl Monitor {
         self.note_finished(process.exec_id, code);
     }
 
-    /// Keeps an exec's exit code for who asks late.
+    /// Stores an exec's exit code for late wait requests.
     pub(super) fn note_finished(&mut self, exec: String, code: i32) {
         self.finished.push_back((exec, code));
         if self.finished.len() > FINISHED_MAX {
@@ -464,7 +464,7 @@ impl Monitor {
         }
     }
 
-    /// The container has ended: record, tell, tidy up, go.
+    /// Handles the container's exit: writes the exit record, cleans up, notifies clients and exits.
     fn finish(&mut self, (code, signal): (i32, i32), buffer: &mut [u8]) -> ! {
         if self.shared_pids {
             let _ = cgroup::kill(&self.cgroup);
@@ -484,8 +484,8 @@ impl Monitor {
             finished: wall(),
             pid: self.started.pid,
         };
-        // Where there is no socket there is a record; and whoever sees either
-        // may use the container's names for the next run.
+        // Order: release the cgroup and mounts, write the record, remove the socket. An agent that
+        // sees the record or no socket may start the next run.
         self.release();
         let file = match record.write(&self.task_dir) {
             Ok(file) => Some(file),
@@ -503,7 +503,7 @@ impl Monitor {
             }
             client.close();
         }
-        // Nobody waits for the disk: who is told logs what follows from it.
+        // Sync after notifying, so that clients do not wait; they persist the result.
         if let Some(file) = file {
             let _ = file.sync_data();
         }
@@ -518,14 +518,14 @@ impl Monitor {
     }
 
     fn tidy(&self) {
-        // Only an empty mount point may go: never delete through a mount.
+        // Remove the bundle only if the mount point is empty: never delete through a mount.
         if std::fs::remove_dir(self.bundle.root()).is_ok() {
             let _ = std::fs::remove_dir_all(&self.bundle.0);
         }
         let _ = std::fs::remove_file(&self.socket_path);
     }
 
-    /// Lets clients and the log server take the rest of the output.
+    /// Sends the remaining output to clients and the log server, with a timeout.
     fn linger(&mut self) {
         let begun = Instant::now();
         let deadline = begun + STALL;
@@ -538,7 +538,7 @@ impl Monitor {
             if let Some(log) = &mut self.log {
                 log.send();
             }
-            // One that is gone gets another try or two.
+            // An unreachable log server gets one or two more attempts.
             let is_telling = self.log.as_ref().is_some_and(logs::Writer::is_waiting)
                 && begun.elapsed() < LOG_STALL;
             if (self.clients.is_empty() && !is_telling) || Instant::now() > deadline {

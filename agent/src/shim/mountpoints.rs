@@ -19,7 +19,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Component, Path, PathBuf};
 
-/// Most symlinks in one path, as in the kernel.
+/// Maximum number of symlinks in one path, as in the kernel.
 const SYMLINKS_MAX: usize = 40;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -39,7 +39,7 @@ struct Tree {
 
 struct Mount {
     target: PathBuf,
-    /// The host directory behind it; `None` for a file system that does not exist yet.
+    /// The backing host path; `None` for a file system that does not exist yet.
     source: Option<PathBuf>,
     is_read_only: bool,
 }
@@ -105,7 +105,7 @@ impl Tree {
         let mut is_read_only = false;
         if let Some(options) = mount["options"].as_array_mut() {
             is_read_only = options.contains(&json!("ro"));
-            // In front, so that the user's own `mode=` wins.
+            // Insert first, so that the user's own `mode=` takes precedence.
             if let Some(mode) = covered.filter(|_| is_tmpfs) {
                 options.insert(0, json!(format!("mode={:o}", mode & 0o7777)));
             }
@@ -125,7 +125,7 @@ impl Tree {
         found.unwrap_or((&self.root, path.strip_prefix("/").unwrap_or(path)))
     }
 
-    /// Follows the symlinks in a path. Its end need not exist.
+    /// Resolves the symlinks in a path. The last components need not exist.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let (mut resolved, mut rest) = (PathBuf::from("/"), path.to_owned());
         let mut symlinks = 0;
@@ -189,7 +189,7 @@ impl Mount {
                 let top = rustix::fs::open(source, PATH_ONLY, Mode::empty())?;
                 let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 match open_below(top, below, flags, Mode::from_raw_mode(0o644)) {
-                    // Another container with the same bind was faster.
+                    // `EEXIST`: another container with the same bind created it first.
                     Ok(_) | Err(rustix::io::Errno::EXIST) => Ok(()),
                     Err(e) => Err(e.into()),
                 }

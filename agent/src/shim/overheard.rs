@@ -1,14 +1,14 @@
-//! What libcontainer logs of a failure. Its errors say what could not be done;
-//! with which value (of a mount, a sysctl, a device, a limit) only its log says.
+//! Captures libcontainer's log to improve its error messages. Its errors name the failed operation,
+//! but only its log names the mount, sysctl, device or limit.
 //!
-//! It logs by `tracing`, which hands all to `log` where nobody subscribes, as
-//! nobody does here: quinn's feature `log` turns that on. Most is logged by
-//! processes that libcontainer forks off: a pair of sockets brings it back.
+//! libcontainer logs through `tracing`, which falls back to `log` because we install no subscriber
+//! (quinn's `log` feature enables this). Most lines come from processes that libcontainer forks, so
+//! a socket pair carries them back.
 
 use log::{LevelFilter, Log, Metadata, Record};
 use std::os::unix::net::UnixDatagram;
 
-/// Bytes of a line that are kept.
+/// Maximum number of bytes kept of a log line.
 const LINE_BYTES_MAX: usize = 2048;
 
 /// The errnos that creating a container commonly ends in, by libcontainer's name for them.
@@ -33,7 +33,7 @@ impl Log for Logger {
 
     fn log(&self, record: &Record<'_>) {
         if self.enabled(record.metadata()) {
-            // Only the first line counts: later ones may find no room.
+            // Only the first line is used, so later ones may be dropped.
             let _ = self.0.send(record.args().to_string().as_bytes());
         }
     }
@@ -41,24 +41,24 @@ impl Log for Logger {
     fn flush(&self) {}
 }
 
-/// The end where the log arrives.
+/// The receiving end of the captured log.
 pub(super) struct Overheard(Option<UnixDatagram>);
 
-/// Listens from now on, in this process and those that it forks off.
+/// Starts capturing the log of this process and of its future children.
 pub(super) fn listen() -> Overheard {
     let Ok((ear, mouth)) = UnixDatagram::pair() else {
         return Overheard(None);
     };
     let _ = ear.set_nonblocking(true);
     let _ = mouth.set_nonblocking(true);
-    // For as long as this process lives, which is until the container runs.
+    // The leak is short-lived: this process exits once the container runs.
     let _ = log::set_logger(Box::leak(Box::new(Logger(mouth))));
     log::set_max_level(LevelFilter::Error);
     Overheard(Some(ear))
 }
 
 impl Overheard {
-    /// The error's text with the first line, which is the cause of the others.
+    /// Appends the first logged line, which is the root cause, to the error text.
     pub(super) fn explain(&self, error: String) -> String {
         let mut line = [0; LINE_BYTES_MAX];
         let length = self.0.as_ref().and_then(|ear| ear.recv(&mut line).ok());
@@ -99,7 +99,7 @@ fn plain(text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Leaves out a line that only repeats the error.
+/// Appends `line` to `error`, unless it only repeats the error.
 fn join(error: String, line: &str) -> String {
     let cause = line.split_once(": ").map_or(line, |(_, cause)| cause);
     let is_told = format!(": {error}: ").contains(&format!(": {cause}: "));
@@ -114,7 +114,7 @@ mod tests {
     use super::join;
 
     #[test]
-    fn no_rust_structure_reaches_the_user() {
+    fn plain_removes_rust_debug_output() {
         let line = r#"failed to mount Mount { destination: "/c", o: Some(X { a: 1 }) }: bad"#;
         assert_eq!(super::plain(line), "failed to mount /c: bad");
         let plain = super::plain("failed to chdir e=Nix(EACCES)");
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_says_no_more_is_left_out() {
+    fn a_log_line_that_repeats_the_error_is_omitted() {
         let error = || "exec failed: no such thing".to_owned();
         assert_eq!(join(error(), ""), error());
         assert_eq!(join(error(), "failed to begin: no such thing"), error());

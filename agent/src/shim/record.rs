@@ -1,5 +1,5 @@
-//! How a container ended, on disk. Written whole or not at all; read by
-//! whoever comes later, with or without a shim.
+//! The on-disk record of a container's exit. It is written atomically and can be read after the
+//! shim has exited.
 
 use crate::error::Result;
 use serde::{Deserialize, Serialize};
@@ -7,38 +7,38 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// The record's name in the task's folder.
+/// The record's file name in the task directory.
 pub(crate) const FILE: &str = "exit";
 
-/// The end of one run of a container.
+/// The result of one run of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExitRecord {
-    /// Docker's: the process's own, or 128 + the signal that ended it.
+    /// The exit code as in Docker: the process's own, or 128 + the fatal signal.
     pub(crate) code: i32,
-    /// The signal that ended it; 0 when none did.
+    /// The fatal signal, or 0.
     pub(crate) signal: i32,
-    /// The kernel killed a process of this container for memory.
+    /// The OOM killer killed a process of this container.
     pub(crate) oom_killed: bool,
-    /// What the shim could not do (write the log, say); empty when all is well.
+    /// An error reported by the shim, such as a failed log write. Empty if there was none.
     pub(crate) error: String,
-    /// Wall nanoseconds since 1970.
+    /// Nanoseconds since the Unix epoch.
     pub(crate) started: i64,
     pub(crate) finished: i64,
-    /// The first process's pid: tells one run from the next.
+    /// PID of the init process, which distinguishes runs.
     pub(crate) pid: i32,
 }
 
 impl ExitRecord {
-    /// The record of the last run in `task_dir`; `None` while it runs, before
-    /// the first start, and after a reboot that left no time to write one.
+    /// Reads the record of the last run in `task_dir`. Returns `None` while the container runs,
+    /// before its first start, and after an abrupt reboot.
     pub(crate) fn read(task_dir: &Path) -> Option<Self> {
         let bytes = std::fs::read(task_dir.join(FILE)).ok()?;
         let record: Self = postcard::from_bytes(&bytes).ok()?;
-        // Nothing but zeros is what a power cut may leave of a young file.
+        // A power loss can leave a recently written file filled with zeros.
         (record.pid != 0).then_some(record)
     }
 
-    /// Forgets the record: a new run begins.
+    /// Removes the record before a new run.
     pub(crate) fn remove(task_dir: &Path) -> Result<()> {
         match std::fs::remove_file(task_dir.join(FILE)) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e.into()),
@@ -46,8 +46,7 @@ impl ExitRecord {
         }
     }
 
-    /// Whole or not at all for whoever reads. What is returned makes it last
-    /// over a power cut when it is synced.
+    /// Writes the record atomically. The caller must fsync the returned file to make it durable.
     pub(super) fn write(&self, task_dir: &Path) -> std::io::Result<File> {
         let bytes = postcard::to_allocvec(self).map_err(std::io::Error::other)?;
         let temporary = task_dir.join("exit.new");
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_comes_back_and_can_be_forgotten() {
+    fn a_record_round_trips_and_can_be_removed() {
         let dir = std::env::temp_dir().join(format!("skep-record-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         assert_eq!(ExitRecord::read(&dir), None);

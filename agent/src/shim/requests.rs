@@ -1,5 +1,5 @@
-//! What clients ask of a shim: one request a connection, answered at once or
-//! when what it waits for has happened.
+//! Handles client requests in the shim. A connection has one request at a time, answered
+//! immediately or when the awaited event occurs.
 
 use super::cgroup;
 use super::client_side::Role;
@@ -29,7 +29,7 @@ impl Monitor {
         }
     }
 
-    /// `None` when the answer comes later.
+    /// Executes a request. Returns `None` if the response is sent later.
     fn answer(&mut self, id: u64, request: Request) -> Option<Answer> {
         let is_crowded = self.clients.len() > STAYING_MAX;
         let client = self.clients.iter_mut().find(|c| c.id == id)?;
@@ -88,7 +88,7 @@ impl Monitor {
                 return failed(format!("signal {signal} to {}: {e}", self.id));
             }
         }
-        // A frozen process dies when it thaws.
+        // A frozen process handles SIGKILL only after it is thawed.
         if signal == libc::SIGKILL && cgroup::is_frozen(&self.cgroup) {
             let _ = cgroup::freeze(&self.cgroup, false);
         }
@@ -139,7 +139,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// An exec's start is decided, or not yet.
+    /// Reads the result of an exec's start, if it has arrived, and responds to the client.
     pub(super) fn judge(&mut self, number: u64) {
         let Some(at) = self
             .starting
@@ -174,7 +174,7 @@ impl Monitor {
                     client.role = Role::Streaming(number, spec.attach);
                 }
                 self.processes.push(starting.process);
-                // It may have ended before it was known.
+                // The process may have been reaped before its PID was known.
                 let early = self.strangers.iter().find(|(pid, _)| *pid == started.pid);
                 if let Some((_, code)) = early.copied() {
                     self.exec_ended(number, code, &mut vec![0; BUFFER_BYTES]);

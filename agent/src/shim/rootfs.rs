@@ -1,9 +1,8 @@
-//! A container's root: an overlay of its image's layers and its own folder.
+//! Mounts a container's root: an overlay of the image layers and a writable directory.
 //!
-//! Invariant: layers are never written; what the container changes is in
-//! `upper`. Works for as many layers as overlayfs takes (500): by the mount
-//! calls that name them one at a time, or, on kernels before 6.7, by short
-//! links, since one option string holds a page.
+//! Invariant: layers are never written; the container's changes go to `upper`. Up to 500 layers
+//! work, the overlayfs limit. They are passed one at a time through the new mount API. On kernels
+//! before 6.8 they are passed as short symlinks, because the option string is limited to one page.
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{
@@ -13,22 +12,20 @@ use std::io::{BufRead, Error, Result};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// What the container changed.
+/// The directory that holds the container's changes.
 pub(crate) const UPPER: &str = "upper";
-/// What overlayfs works in while mounted. It makes it itself, so that it is
-/// there once the container has ever run.
+/// The scratch directory that overlayfs creates. It exists if the container has ever run.
 pub(crate) const WORK: &str = "work";
-/// Ends the name, beside the task's folder, of what the container changed
-/// while it is mounted.
+/// Suffix of the upper directory's temporary name, next to the task directory, during the mount
+/// call.
 pub(crate) const APART_SUFFIX: &str = ".upper";
 
-/// The two folders of an overlay that are the container's own.
+/// The upper and work directories of a container's overlay.
 ///
-/// Overlayfs wants to be given a work folder, makes `work` in it and wants the
-/// upper folder elsewhere. Every folder costs a card 8 kB (itself, and itself
-/// in the journal), so that the task's folder is what it is given, and the
-/// upper folder is moved aside for the moment of mounting: overlayfs keeps to
-/// the folders, wherever they are.
+/// Overlayfs creates `work` inside the given workdir and requires the upper directory to be outside
+/// it. Each extra directory costs 8 kB of disk writes (its block and the journal copy). So the task
+/// directory serves as the workdir, and the upper directory is moved out during the mount call.
+/// Overlayfs keeps using it after it is moved back.
 pub(crate) struct Own {
     task_dir: PathBuf,
     upper: PathBuf,
@@ -47,7 +44,7 @@ impl Own {
         }
     }
 
-    /// Makes or moves what overlayfs wants to be there.
+    /// Moves the upper directory out of the task directory, or creates it outside.
     fn part(&self) -> Result<()> {
         self.join()?;
         std::fs::create_dir_all(&self.task_dir)?;
@@ -57,7 +54,7 @@ impl Own {
         }
     }
 
-    /// Brings the two together, also after a crash between.
+    /// Moves the upper directory back. Also recovers from a crash during mounting.
     pub(crate) fn join(&self) -> Result<()> {
         match std::fs::rename(&self.apart, &self.upper) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e),
@@ -66,7 +63,7 @@ impl Own {
     }
 }
 
-/// Opens a path as one would see it whose root is `root`.
+/// Opens `path` as if `root` were the root directory (`RESOLVE_IN_ROOT`).
 pub(crate) fn open_below(
     root: impl AsFd,
     path: &Path,
@@ -75,26 +72,26 @@ pub(crate) fn open_below(
 ) -> rustix::io::Result<OwnedFd> {
     loop {
         match rustix::fs::openat2(&root, path, flags, mode, ResolveFlags::IN_ROOT) {
-            // Something was mounted or renamed, anywhere, while a `..` was
-            // followed: where containers start, that is everyday.
+            // Retry: a mount or rename anywhere on the host raced with resolving `..`. This is
+            // common while containers start.
             Err(rustix::io::Errno::AGAIN) => {}
             opened => return opened,
         }
     }
 }
 
-/// Whether the container of that folder was ever given its root: evidence that
-/// needs no record.
+/// Returns the mtime of the overlay's work directory, or `None` if the root was never mounted. This
+/// needs no container record.
 pub(crate) fn ever_mounted(task_dir: &Path) -> Option<std::time::SystemTime> {
     let meta = std::fs::metadata(task_dir.join(WORK)).ok()?;
     meta.modified().ok()
 }
 
-/// The overlay as a mount that is nowhere in the tree: gone when its
-/// descriptor is closed. `own` absent makes it read only.
+/// Creates the overlay as a detached mount, which lasts until its descriptor is closed. It is
+/// read-only if `own` is `None`.
 ///
 /// # Errors
-/// `ENOSYS` or `EINVAL` on kernels that do not take layers one at a time.
+/// `ENOSYS` or `EINVAL` on kernels without `lowerdir+`.
 pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Result<OwnedFd> {
     use rustix::mount::{fsconfig_create, fsconfig_set_string, fsmount, fsopen};
     // An older kernel would log the attempt as an error.
@@ -103,7 +100,7 @@ pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Res
     }
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", "overlay")?;
-    // Overlayfs wants the highest first.
+    // Overlayfs expects the topmost layer first.
     for layer in layers.iter().rev() {
         fsconfig_set_string(&context, "lowerdir+", layer)?;
     }
@@ -119,7 +116,7 @@ pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Res
     )
 }
 
-/// Mounts the overlay at `target`. `links` is a folder for short names.
+/// Mounts the overlay at `target`. `links` is a directory for the short symlinks.
 pub(super) fn mount(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) -> Result<()> {
     if layers.is_empty() {
         return Err(Error::other("the image has no layers"));
@@ -157,7 +154,7 @@ fn mount_by_links(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) ->
     link("w", &own.task_dir)?;
     let options = format!("lowerdir={},upperdir=u,workdir=w", names.join(":"));
     let options = std::ffi::CString::new(options)?;
-    // The names are relative: the kernel resolves them from here.
+    // The kernel resolves the relative names from the working directory.
     std::env::set_current_dir(links)?;
     let mounted = rustix::mount::mount(
         "overlay",
@@ -170,17 +167,16 @@ fn mount_by_links(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) ->
     Ok(mounted?)
 }
 
-/// Takes the overlay away, so that the next run may mount the same folders.
+/// Unmounts `target`, so that the next run can mount the same directories.
 pub(super) fn unmount(target: &Path) {
     let _ = rustix::mount::unmount(target, UnmountFlags::DETACH);
 }
 
-/// Lets go of the network namespaces that this mount namespace has copies of:
-/// on a host whose mounts are private they would keep other containers'
-/// networks alive as long as this shim lives.
+/// Unmounts the namespace files that this mount namespace inherited. On a host with private mounts
+/// they would keep other containers' network namespaces alive until this shim exits.
 pub(super) fn forget_namespaces() {
-    // Line by line: the table of a machine with many mounts would otherwise
-    // stay in the shim's memory as long as the shim.
+    // Read line by line: a large mount table would otherwise stay in the shim's heap for its whole
+    // lifetime.
     let Ok(table) = std::fs::File::open("/proc/self/mountinfo") else {
         return;
     };
@@ -202,7 +198,7 @@ mod tests {
 
     /// Needs root; mounts only in a namespace of the test's own thread.
     #[test]
-    fn many_layers_mount_by_both_ways() {
+    fn many_layers_mount_by_the_mount_api_and_by_symlinks() {
         crate::require_root();
         let base = std::env::temp_dir().join(format!("skep-rootfs-{}", std::process::id()));
         let done = std::thread::spawn({
@@ -234,7 +230,7 @@ mod tests {
                     assert!(target.join("f0").exists());
                     std::fs::write(target.join("mine"), "x").unwrap();
                     assert!(own.upper.join("mine").exists());
-                    // All that overlayfs needs its work folder for.
+                    // Exercise the operations that need the overlay's work directory.
                     assert!(own.task_dir.join(WORK).exists() && !own.apart.exists());
                     assert_eq!(std::fs::read_dir(&own.task_dir).unwrap().count(), 2);
                     std::fs::write(target.join("f1"), "copied up").unwrap();

@@ -1,7 +1,7 @@
 //! The shim's ends of one process's stdio: three pipes, or a terminal.
 //!
-//! Invariant: what a client sent is written to the process before anything
-//! more is taken from that client; at most one packet waits here.
+//! Invariant: pending input is written to the process before more is read from a client, so at most
+//! one packet is buffered here.
 
 use super::maker::Ends;
 use super::wire::Source;
@@ -14,16 +14,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-/// One process's stdio, the outside of it.
+/// The shim's side of one process's stdio.
 #[derive(Default)]
 pub(super) struct Session {
-    /// Where the terminal's master will arrive, until it has.
+    /// The console socket on which the pty master arrives. `None` once it has arrived.
     console: Option<(UnixListener, PathBuf)>,
     terminal: Option<OwnedFd>,
     stdin: Option<OwnedFd>,
     stdout: Option<OwnedFd>,
     stderr: Option<OwnedFd>,
-    /// Taken from a client and not yet by the process.
+    /// Input received from a client and not yet written to the process.
     unwritten: Vec<u8>,
     /// Close stdin when `unwritten` is written.
     ending: bool,
@@ -34,7 +34,7 @@ fn nonblocking(fd: &OwnedFd) -> Result<()> {
     Ok(rustix::fs::fcntl_setfl(fd, flags | OFlags::NONBLOCK)?)
 }
 
-/// A pipe whose first end is ours and does not block.
+/// Creates a pipe and returns (our non-blocking end, the process's end).
 fn pipe(ours_reads: bool) -> Result<(OwnedFd, OwnedFd)> {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
     let (ours, theirs) = if ours_reads {
@@ -47,15 +47,15 @@ fn pipe(ours_reads: bool) -> Result<(OwnedFd, OwnedFd)> {
 }
 
 impl Session {
-    /// Opens both ends. With a terminal the process has none of its own yet:
-    /// its master arrives on `console`, to be taken after the start.
+    /// Creates both ends of the stdio. With `tty`, only listens on `console`; the pty master must
+    /// be received there after the start.
     pub(super) fn open(tty: bool, stdin: bool, console: &Path) -> Result<(Self, Ends)> {
         let mut session = Self::default();
         let mut ends = Ends::default();
         if tty {
             let _ = std::fs::remove_file(console);
             let (folder, name) = (console.parent(), console.file_name());
-            // The path may be longer than an address can be.
+            // The full path may be too long for a socket address.
             std::env::set_current_dir(folder.unwrap_or(Path::new("/")))?;
             let listener = UnixListener::bind(Path::new(name.unwrap_or_default()))?;
             std::env::set_current_dir("/")?;
@@ -75,7 +75,7 @@ impl Session {
         Ok((session, ends))
     }
 
-    /// Takes the terminal's master, which the started process has sent.
+    /// Receives the pty master that the started process has sent.
     pub(super) fn take_terminal(&mut self) -> Result<()> {
         let Some((listener, path)) = self.console.take() else {
             return Ok(());
@@ -107,9 +107,8 @@ impl Session {
         }
     }
 
-    /// Gives the terminal to the process's user: it was made by root, and a
-    /// user may open `/dev/pts/0` again only if it is its. It is reached by its
-    /// master: the process may have anything else in its place by now.
+    /// Makes the process's user the owner of the pty, so that it can reopen `/dev/pts/0`. The slave
+    /// is opened through the master, because the process may have replaced that path.
     pub(super) fn give_terminal(&self, pid: i32) {
         use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer};
         use std::os::unix::fs::MetadataExt;
@@ -124,8 +123,7 @@ impl Session {
         }
     }
 
-    /// Sets the terminal's size; without a terminal, or with none of the two
-    /// numbers, nothing happens.
+    /// Sets the terminal's size. Does nothing without a terminal or if both numbers are 0.
     pub(super) fn resize(&self, height: u16, width: u16) {
         if let Some(terminal) = &self.terminal
             && (height, width) != (0, 0)
@@ -144,7 +142,7 @@ impl Session {
         self.terminal.is_some()
     }
 
-    /// What can be read from.
+    /// Returns the open output descriptors.
     pub(super) fn outputs(&self) -> impl Iterator<Item = (Source, BorrowedFd<'_>)> {
         let out = self.terminal.as_ref().or(self.stdout.as_ref());
         let out = out.map(|fd| (Source::Stdout, fd.as_fd()));
@@ -152,8 +150,7 @@ impl Session {
         out.into_iter().chain(err)
     }
 
-    /// Reads what one output has. `Ok(0)` when there is nothing now or any
-    /// more; an output that has ended is closed.
+    /// Reads from one output. Returns 0 if no data is ready or at EOF. At EOF the output is closed.
     pub(super) fn read(&mut self, source: Source, buffer: &mut [u8]) -> usize {
         let slot = match source {
             Source::Stderr => &mut self.stderr,
@@ -164,7 +161,7 @@ impl Session {
         match rustix::io::read(fd, &mut *buffer) {
             Ok(length) if length > 0 => length,
             Err(Errno::AGAIN | Errno::INTR) => 0,
-            // A terminal whose last user is gone says EIO.
+            // A pty master returns EIO after the last slave is closed.
             _ => {
                 *slot = None;
                 0
@@ -172,7 +169,7 @@ impl Session {
         }
     }
 
-    /// Where to wait until more of stdin can be written.
+    /// Returns the descriptor to poll for writability while input is pending.
     pub(super) fn blocked_stdin(&self) -> Option<BorrowedFd<'_>> {
         let fd = self.terminal.as_ref().or(self.stdin.as_ref())?;
         (!self.unwritten.is_empty()).then(|| fd.as_fd())
@@ -188,7 +185,7 @@ impl Session {
         self.flush_stdin();
     }
 
-    /// Writes what waits; input for a process that closed its end is dropped.
+    /// Writes pending input. Discards it if the process has closed its stdin.
     pub(super) fn flush_stdin(&mut self) {
         while let Some(fd) = self.terminal.as_ref().or(self.stdin.as_ref())
             && !self.unwritten.is_empty()
@@ -212,8 +209,7 @@ impl Session {
         }
     }
 
-    /// The process sees the end of its input, after what is on its way. A
-    /// terminal has no such end.
+    /// Closes stdin after the pending input is written. Has no effect on a terminal.
     pub(super) fn end_stdin(&mut self) {
         self.ending = true;
         self.flush_stdin();

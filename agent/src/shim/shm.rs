@@ -1,10 +1,10 @@
-//! The /dev/shm of another container whose IPC namespace is shared: a copy of
-//! the mount itself, so that both see the same files.
+//! Shares the /dev/shm of the container whose IPC namespace is joined, by cloning its mount.
 //!
-//! A mount of another mount namespace cannot be bound here. It can be copied
-//! there, by who has stepped into it, and be put here afterwards. Invariant:
-//! it is never seen in the shim's own mount namespace, where the bundle is
-//! removed with all that is in it.
+//! A mount in another mount namespace cannot be bind-mounted directly. So the caller enters that
+//! namespace, clones the mount, returns and attaches the clone.
+//!
+//! Invariant: the mount never appears in the shim's own mount namespace, where the bundle directory
+//! is removed recursively.
 
 use super::binds::among_mounts;
 use super::kernel;
@@ -14,12 +14,12 @@ use std::io::Result;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-/// Mounts it on the folder `at`, which is made, in a mount namespace that is
-/// the caller's alone from now on; `ipc` is the other's `/proc/PID/ns/ipc`.
-/// The caller has one thread and names no relative path.
+/// Creates the directory `at`, moves the caller into a new mount namespace and mounts the other
+/// container's /dev/shm there. `ipc` is that container's `/proc/PID/ns/ipc`. The caller must be
+/// single-threaded and must not use relative paths.
 ///
 /// # Errors
-/// The other has ended, or the kernel is older than 5.2.
+/// The other container has exited, or the kernel is older than 5.2.
 pub(super) fn borrow(ipc: &Path, at: &Path) -> Result<()> {
     std::fs::create_dir_all(at)?;
     kernel::own_mounts()?;

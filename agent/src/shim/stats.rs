@@ -1,7 +1,7 @@
-//! What a container uses: Docker's numbers, read from its cgroup and its
-//! network namespace. Blocking, a dozen small reads.
+//! Reads a container's resource usage, as Docker reports it, from its cgroup and network namespace.
+//! Blocks for about a dozen small reads.
 //!
-//! A file that is not there (no memory controller) leaves its numbers at zero.
+//! A missing file (for example, without a memory controller) leaves its values at zero.
 
 use super::cgroup;
 use crate::backend::{BlockStats, InterfaceStats, Stats};
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 /// reports both in hundredths of a second on all our architectures.
 const TICK: u64 = 10_000_000;
 
-/// Reads all of it. `pid` is a process of the container, for its network;
-/// when it was is the caller's to say.
+/// Reads all statistics. `pid` is a process in the container's network namespace. The caller sets
+/// the timestamp.
 pub(crate) fn read(cgroup: &Path, pid: i32) -> Stats {
     let mut stats = Stats::default();
     match cgroup::unified(cgroup) {
@@ -30,7 +30,7 @@ pub(crate) fn read(cgroup: &Path, pid: i32) -> Stats {
     stats
 }
 
-/// Reads only what services scale by: two small files.
+/// Reads only the autoscaling metrics, from two small files.
 pub(crate) fn usage(cgroup: &Path, pid: impl std::fmt::Display) -> Usage {
     let cpu_nanos = match cgroup::unified(cgroup) {
         Some(folder) => {
@@ -45,8 +45,8 @@ pub(crate) fn usage(cgroup: &Path, pid: impl std::fmt::Display) -> Usage {
     }
 }
 
-/// TCP connections that a network namespace took: a line has the names of the
-/// counters, the next one their values.
+/// Returns the number of TCP connections accepted in a network namespace. In `snmp`, one line has
+/// the counter names and the next has the values.
 fn passive_opens(snmp: &str) -> u64 {
     let mut lines = snmp.lines().filter_map(|line| line.strip_prefix("Tcp: "));
     let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
@@ -61,14 +61,14 @@ fn text(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The files of one folder; what is missing reads as nothing.
+/// Reads the files of one directory. A missing file reads as empty.
 struct Files(PathBuf);
 
 impl Files {
     fn text(&self, name: &str) -> String {
         std::fs::read_to_string(self.0.join(name)).unwrap_or_default()
     }
-    /// `max` and what is no number are 0.
+    /// Reads a number. `max` and other non-numeric values give 0.
     fn number(&self, name: &str) -> u64 {
         self.text(name).trim().parse().unwrap_or(0)
     }
@@ -77,7 +77,7 @@ impl Files {
     }
 }
 
-/// Lines of `name number`.
+/// Parses lines of the form `name number`.
 fn table(text: &str) -> BTreeMap<String, u64> {
     let pair = |line: &str| {
         let (name, number) = line.split_once(' ')?;
@@ -146,7 +146,7 @@ fn device(numbers: &str) -> Option<(u64, u64)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-/// `8:0 rbytes=1 wbytes=2 rios=3 wios=4 …`.
+/// Parses cgroup v2 lines: `8:0 rbytes=1 wbytes=2 rios=3 wios=4 …`.
 fn block_io_unified(text: &str) -> Vec<BlockStats> {
     let line = |line: &str| {
         let mut words = line.split_whitespace();
@@ -171,7 +171,7 @@ fn block_io_unified(text: &str) -> Vec<BlockStats> {
     text.lines().filter_map(line).collect()
 }
 
-/// `8:0 Read 1`, one file of bytes and one of operations.
+/// Parses cgroup v1 lines (`8:0 Read 1`) from one file of bytes and one of operations.
 fn block_io_divided(bytes: &str, operations: &str) -> Vec<BlockStats> {
     let mut devices: BTreeMap<(u64, u64), BlockStats> = BTreeMap::new();
     for (text, counts_bytes) in [(bytes, true), (operations, false)] {
@@ -205,8 +205,8 @@ fn machine_memory(meminfo: &str) -> u64 {
     kilobytes.unwrap_or(0) * 1024
 }
 
-/// Nanoseconds of all states of all cores, guests apart (they are counted in
-/// user time), and the number of cores.
+/// Returns the total CPU time of all cores in nanoseconds, and the number of cores. Skips guest
+/// time, which is already included in user time.
 fn machine_cpu(stat: &str) -> (u64, u32) {
     let mut total = 0;
     let mut cores = 0;
@@ -224,7 +224,7 @@ fn machine_cpu(stat: &str) -> (u64, u32) {
     (total, cores)
 }
 
-/// /proc/PID/net/dev.
+/// Parses /proc/PID/net/dev.
 fn networks(text: &str) -> BTreeMap<String, InterfaceStats> {
     let line = |line: &str| {
         let (name, counters) = line.split_once(':')?;
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_taken_are_found_by_the_counters_name() {
+    fn passive_opens_is_found_by_counter_name() {
         let snmp = "Ip: Forwarding DefaultTTL\nIp: 1 64\nTcp: ActiveOpens PassiveOpens MaxConn\n\
                     Tcp: 3 42 -1\nUdp: InDatagrams\nUdp: 5\n";
         assert_eq!(passive_opens(snmp), 42);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_texts_become_numbers() {
+    fn parses_proc_and_cgroup_statistics() {
         assert_eq!(
             machine_memory("MemFree: 1 kB\nMemTotal:   2048 kB\n"),
             2 << 20
