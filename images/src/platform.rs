@@ -1,5 +1,5 @@
-//! Platforms by OCI's names, and which variants of an image a node can run,
-//! best first. Pure but for `Platform::host`, which asks the kernel once.
+//! OCI platform names, and the ranking of the image variants that a node can run. No I/O, except
+//! that `Platform::host` calls `uname`.
 
 use crate::error::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ pub struct Platform {
     /// Go's name of the architecture.
     #[serde(deserialize_with = "crate::config::null_as_default")]
     pub architecture: String,
-    /// `v7` and the like; empty where the architecture has none.
+    /// For example `v7`. Empty if the architecture has no variants.
     #[serde(
         skip_serializing_if = "String::is_empty",
         deserialize_with = "crate::config::null_as_default"
@@ -24,7 +24,7 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// What this machine runs natively.
+    /// Returns this node's native platform.
     #[must_use]
     pub fn host() -> Self {
         Self {
@@ -35,7 +35,7 @@ impl Platform {
         .normalised()
     }
 
-    /// The same by the kernel's name, as `uname -m` has it.
+    /// Returns this node's native architecture in the naming of `uname -m`.
     #[must_use]
     pub fn machine() -> String {
         let kernel = rustix::system::uname();
@@ -43,7 +43,7 @@ impl Platform {
         runs(std::env::consts::ARCH, &kernel).to_owned()
     }
 
-    /// With kernel and vendor spellings made OCI's.
+    /// Converts kernel and vendor spellings to OCI names.
     #[must_use]
     pub fn normalised(mut self) -> Self {
         self.os = self.os.to_ascii_lowercase();
@@ -72,7 +72,8 @@ impl Platform {
         self
     }
 
-    /// How well an image for `offer` runs here: `None` not at all, 0 best.
+    /// Ranks an image for `offer` on this platform: 0 is the best match, and `None` means that it
+    /// cannot run.
     #[must_use]
     pub fn rank(&self, offer: &Self) -> Option<usize> {
         let (want, offer) = (self.clone().normalised(), offer.clone().normalised());
@@ -87,7 +88,7 @@ impl Platform {
             .or_else(|| (offer == want).then_some(0))
     }
 
-    /// Architectures and variants that run on this platform, best first.
+    /// Returns the architectures and variants that run on this platform, best first.
     fn runnable(&self) -> Vec<(&str, &str)> {
         const ARM: [(&str, &str); 4] = [("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
         let own = (self.architecture.as_str(), self.variant.as_str());
@@ -102,8 +103,8 @@ impl Platform {
     }
 }
 
-/// A 32-bit build on a 64-bit kernel, as on a Raspberry Pi OS of 32 bits: what
-/// was built can run, and no more.
+/// Returns the architecture to run images for. A 32-bit build on a 64-bit kernel, as on 32-bit
+/// Raspberry Pi OS, is limited to 32-bit images.
 fn runs<'a>(built: &str, kernel: &'a str) -> &'a str {
     match (built, kernel) {
         ("arm", "aarch64") => "armv7l",
@@ -125,7 +126,7 @@ impl fmt::Display for Platform {
 impl FromStr for Platform {
     type Err = Error;
 
-    /// `linux/arm/v7`, `linux/amd64`, or an architecture or system alone.
+    /// Parses `linux/arm/v7`, `linux/amd64`, or a bare architecture or OS.
     fn from_str(text: &str) -> Result<Self> {
         let is_word = |part: &&str| {
             !part.is_empty()
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_board_runs_its_own_and_older_variants() {
+    fn a_node_runs_its_own_and_older_variants() {
         let (v7, v6) = (platform("linux/arm/v7"), platform("linux/arm/v6"));
         assert_eq!(v7.rank(&v7), Some(0));
         assert_eq!(v7.rank(&v6), Some(1));
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_32_bit_build_is_no_64_bit_machine() {
+    fn a_32_bit_build_on_a_64_bit_kernel_reports_32_bits() {
         assert_eq!(runs("arm", "aarch64"), "armv7l");
         assert_eq!(runs("arm", "armv7l"), "armv7l");
         assert_eq!(runs("aarch64", "aarch64"), "aarch64");
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn spellings_meet() {
+    fn normalises_architecture_aliases() {
         assert_eq!(platform("linux/x86_64"), platform("linux/amd64"));
         assert_eq!(platform("aarch64").to_string(), "linux/arm64");
         assert_eq!(platform("linux/armv7l").to_string(), "linux/arm/v7");

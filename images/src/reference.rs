@@ -1,6 +1,6 @@
-//! Image names by Docker's grammar: `[domain/]path[:tag][@digest]`, and the
-//! two spellings of each: canonical (`docker.io/library/redis:7`), by which
-//! the store keeps tags, and familiar (`redis:7`), which people see. Pure.
+//! Parses image references by Docker's grammar: `[domain/]path[:tag][@digest]`. No I/O. Each has a
+//! canonical form (`docker.io/library/redis:7`), under which the store keeps tags, and a familiar
+//! form (`redis:7`), which is shown to users.
 
 use crate::{
     digest::Digest,
@@ -8,11 +8,10 @@ use crate::{
 };
 use std::{fmt, str::FromStr};
 
-/// The registry a name without one means.
+/// The default registry.
 pub const DEFAULT_DOMAIN: &str = "docker.io";
-/// Where one-word names of the default registry live.
+/// Path prefix of single-component names on the default registry.
 const OFFICIAL_PREFIX: &str = "library/";
-/// The tag a name without one means.
 pub const DEFAULT_TAG: &str = "latest";
 /// Docker's limit on domain and path together, in bytes.
 const NAME_BYTES_MAX: usize = 255;
@@ -26,14 +25,14 @@ pub struct Reference {
     pub domain: String,
     /// `library/redis`, `team/app`, …
     pub path: String,
-    /// What follows the colon, if said.
+    /// The part after the colon, if given.
     pub tag: Option<String>,
-    /// What follows the `@`, if said.
+    /// The part after the `@`, if given.
     pub digest: Option<Digest>,
 }
 
 impl Reference {
-    /// With the default tag where neither tag nor digest was said.
+    /// Adds the default tag if the reference has neither a tag nor a digest.
     #[must_use]
     pub fn tagged(mut self) -> Self {
         if self.tag.is_none() && self.digest.is_none() {
@@ -42,13 +41,13 @@ impl Reference {
         self
     }
 
-    /// The canonical name without tag and digest.
+    /// Returns the canonical name without tag and digest.
     #[must_use]
     pub fn repository(&self) -> String {
         format!("{}/{}", self.domain, self.path)
     }
 
-    /// The repository as people write it.
+    /// Returns the repository in familiar (short) form.
     #[must_use]
     pub fn familiar_repository(&self) -> String {
         if self.domain != DEFAULT_DOMAIN {
@@ -60,13 +59,13 @@ impl Reference {
         }
     }
 
-    /// The whole name as people write it.
+    /// Returns the full reference in familiar (short) form.
     #[must_use]
     pub fn familiar(&self) -> String {
         self.familiar_repository() + &self.tail()
     }
 
-    /// `:tag` and `@digest`, as far as there.
+    /// Returns the `:tag` and `@digest` suffixes, where present.
     fn tail(&self) -> String {
         let mut tail = String::new();
         if let Some(tag) = &self.tag {
@@ -79,7 +78,7 @@ impl Reference {
     }
 }
 
-/// Canonical: `docker.io/library/redis:7`.
+/// Formats the canonical form, such as `docker.io/library/redis:7`.
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}{}", self.domain, self.path, self.tail())
@@ -89,7 +88,7 @@ impl fmt::Display for Reference {
 impl FromStr for Reference {
     type Err = Error;
 
-    /// Errors are Docker's, word for word.
+    /// Parses a reference. Error messages match Docker's exactly.
     fn from_str(text: &str) -> Result<Self> {
         if text.len() == 64 && Digest::from_hex(text).is_ok() {
             return Err(Error::invalid(format!(
@@ -108,7 +107,7 @@ impl FromStr for Reference {
         if path.bytes().any(|b| b.is_ascii_uppercase()) {
             let spoken = match &domain {
                 Some(domain) => format!("{domain}/{path}"),
-                // Docker speaks of what the short name stands for.
+                // Docker's message shows the expanded name.
                 None if path.contains('/') => path.into(),
                 None => format!("{OFFICIAL_PREFIX}{path}"),
             };
@@ -142,9 +141,9 @@ fn malformed() -> Error {
     Error::invalid("invalid reference format")
 }
 
-/// Domain (unless none was said) and remainder, `library/` put in where
-/// Docker does. A first component is a domain only if it could be no
-/// user name: it has a dot, a colon, an upper-case letter or is localhost.
+/// Splits off the domain, if any, and adds `library/` to the remainder where Docker does. The first
+/// component is a domain only if it cannot be a user name: it is `localhost` or contains a dot, a
+/// colon or an upper-case letter.
 fn split_domain(text: &str) -> (Option<String>, String) {
     let looks_like_host = |first: &str| {
         first == "localhost"
@@ -172,7 +171,8 @@ fn split_domain(text: &str) -> (Option<String>, String) {
     (domain, rest.into())
 }
 
-/// `host[:port]`, labels of letters, digits and inner dashes, or `[v6]`.
+/// Checks for `host[:port]`. The host is either labels of letters, digits and inner dashes, or an
+/// IPv6 address in brackets.
 fn is_domain(domain: &str) -> bool {
     if let Some(rest) = domain.strip_prefix('[') {
         let Some((address, port)) = rest.split_once(']') else {
@@ -202,8 +202,8 @@ fn is_port(port: &str) -> bool {
     !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Components of lower-case letters and digits, joined inside by one dot,
-/// one or two underscores, or any number of dashes.
+/// Checks that each component consists of lower-case letters and digits, separated by one dot, one
+/// or two underscores, or any number of dashes.
 fn is_path(path: &str) -> bool {
     path.split('/').all(is_component)
 }

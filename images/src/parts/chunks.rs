@@ -1,5 +1,5 @@
-//! What a blob is made of: chunks that end where their content says so, and are
-//! thus found again behind something that was put in or taken out.
+//! Content-defined chunking of blobs. Chunk boundaries depend on the content, so chunks still match
+//! after an insertion or deletion.
 
 use super::sample::Sample;
 use crate::{
@@ -11,32 +11,32 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
 
-/// Bytes of a chunk at most.
+/// Maximum chunk size.
 pub const CHUNK_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a chunk, at least, about and at most: a small file of a package is
-/// one or two, and a chunk costs some 20 bytes to name.
+/// Minimum, average and maximum chunk size. A small file in a package spans one or two chunks, and
+/// each chunk costs about 20 bytes in the chunk list.
 pub(super) const CHUNK_BYTES: [usize; 3] = [2 << 10, 8 << 10, CHUNK_BYTES_MAX];
-/// Bytes of a blob that are asked for at once; a chunk belongs to the part in
-/// which it begins.
+/// Size of a part, the range of a blob that one request covers. A chunk belongs to the part in
+/// which it starts.
 pub const PART_BYTES: u64 = 1 << 20;
-/// Bytes by which a list knows a chunk, the start of its digest: nobody finds
-/// another chunk with the same.
+/// Length of a chunk's name, which is a prefix of its digest. It is long enough that finding
+/// another chunk with the same name is infeasible.
 const NAME_BYTES: usize = 16;
-/// A chunk in a list: its name and its length.
+/// Size of a chunk list entry: the name and the length.
 const ENTRY_BYTES: usize = NAME_BYTES + 4;
 
-/// Cuts a stream into chunks.
+/// Splits a stream into chunks.
 pub(crate) fn cut<R: Read>(from: R) -> StreamCDC<R> {
     let [least, about, most] = CHUNK_BYTES;
     StreamCDC::new(from, least, about, most)
 }
 
-/// How many parts a blob of so many bytes has.
+/// Returns the number of parts in a blob of `size` bytes.
 pub(super) fn parts_of(size: u64) -> u32 {
     u32::try_from(size.div_ceil(PART_BYTES)).unwrap_or(u32::MAX)
 }
 
-/// How many bytes the list of a blob of so many bytes has at most.
+/// Returns the maximum size of the chunk list for a blob of `size` bytes.
 #[must_use]
 pub fn chunks_bytes_max(size: u64) -> u64 {
     let [least, ..] = CHUNK_BYTES;
@@ -44,7 +44,7 @@ pub fn chunks_bytes_max(size: u64) -> u64 {
     (chunks * ENTRY_BYTES as u64).min(LIST_BYTES_MAX)
 }
 
-/// How many bytes the blob has that a list is of, if the list is right.
+/// Returns the blob size that a chunk list claims.
 #[must_use]
 pub fn listed_bytes(list: &[u8]) -> u64 {
     let lengths = list.chunks(ENTRY_BYTES).filter_map(<[u8]>::last_chunk);
@@ -53,8 +53,8 @@ pub fn listed_bytes(list: &[u8]) -> u64 {
         .sum()
 }
 
-/// Bytes of any list, which is in memory while its blob comes: one of 25 GB has
-/// so many.
+/// Maximum size of a chunk list, which stays in memory during the download. Enough for a blob of
+/// about 25 GB.
 const LIST_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) type Name = [u8; NAME_BYTES];
@@ -71,17 +71,17 @@ pub(super) fn name(bytes: &[u8]) -> Name {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     pub(super) name: Name,
-    /// From the blob's start.
+    /// Byte offset in the blob.
     pub(super) at: u64,
     pub(super) length: u32,
 }
 
-/// A blob's chunks, in order and without a gap.
+/// A blob's chunk list, in order and without gaps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chunks(Vec<Chunk>);
 
 impl Chunks {
-    /// Cuts a blob; gives its digest, too.
+    /// Computes a blob's digest and chunk list.
     pub(crate) fn cut(blob: impl Read) -> io::Result<(Digest, Self)> {
         let mut bytes = HashingReader::new(blob);
         let mut chunks = Vec::new();
@@ -96,7 +96,7 @@ impl Chunks {
         Ok((bytes.finish().0, Self(chunks)))
     }
 
-    /// The same of a blob that is to have that digest.
+    /// Computes a blob's chunk list and verifies the blob against `digest`.
     pub(super) fn of(digest: &Digest, blob: impl Read) -> Result<Self> {
         match Self::cut(blob)? {
             (found, chunks) if found == *digest => Ok(chunks),
@@ -107,7 +107,7 @@ impl Chunks {
         }
     }
 
-    /// Reads a list that somebody else made.
+    /// Parses and validates an untrusted chunk list for a blob of `size` bytes.
     pub(crate) fn read(list: &[u8], size: u64) -> Result<Self> {
         let mut chunks = Vec::with_capacity(list.len() / ENTRY_BYTES);
         let mut at = 0_u64;
@@ -140,7 +140,7 @@ impl Chunks {
         bytes.collect()
     }
 
-    /// By which others are found that have much of them.
+    /// Returns the sample used to find blobs that share many of these chunks.
     pub(crate) fn sample(&self) -> Sample {
         Sample::of(&self.0)
     }
@@ -149,7 +149,8 @@ impl Chunks {
         &self.0
     }
 
-    /// Chunks that are in it more than once: by the number of the first, the others'.
+    /// Returns the duplicate chunks, as a map from the index of the first occurrence to the indexes
+    /// of the others.
     pub(super) fn repeated(&self) -> BTreeMap<usize, Vec<usize>> {
         let what = |number: &usize| self.0.get(*number).map(|of| (of.name, of.length));
         let mut numbers: Vec<usize> = (0..self.0.len()).collect();
@@ -161,14 +162,14 @@ impl Chunks {
             .collect()
     }
 
-    /// The numbers of the chunks that begin in a part.
+    /// Returns the indexes of the chunks that start in `part`.
     pub(super) fn of_part(&self, part: u32) -> Range<usize> {
         let start = u64::from(part) * PART_BYTES;
         let number = |at: u64| self.0.partition_point(|chunk| chunk.at < at);
         number(start)..number(start.saturating_add(PART_BYTES))
     }
 
-    /// The numbers of the chunks that have some of these bytes.
+    /// Returns the indexes of the chunks that overlap a byte range.
     pub(super) fn around(&self, at: u64, length: u64) -> Range<usize> {
         let end = at.saturating_add(length);
         let first = self

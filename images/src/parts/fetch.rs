@@ -1,5 +1,5 @@
-//! An image that is coming from elsewhere: which documents lack, then which
-//! layers, and at last its name.
+//! Tracks the download of an image from other nodes: first the missing documents (indexes,
+//! manifest, config), then the missing layers. Finally it commits and tags the image.
 
 use super::{
     chunks::{Chunks, PART_BYTES},
@@ -22,36 +22,37 @@ use std::{
     sync::Arc,
 };
 
-/// Indexes inside indexes: real ones have two levels.
+/// Maximum nesting depth of indexes. Real images have two levels.
 const NESTING_MAX: usize = 4;
-/// How many times as many bytes as a packed layer has what was packed in it, at most:
-/// a guess, until its list is here.
+/// Assumed maximum ratio of a layer's uncompressed to compressed size. Used until its chunk list
+/// gives the real size.
 pub const UNPACKED_MAX: u64 = 4;
-/// Other layers that one is compared with: each is read as a whole.
+/// Maximum number of local layers that a layer is compared with. Each is read in full.
 const SIMILAR_MAX: usize = 3;
-/// Bytes of a layer that is there sooner than the lists of all others are read.
+/// Layers up to this size are faster to download than to look up in the chunk lists of all local
+/// layers.
 const SOUGHT_BYTES_MIN: u64 = 64 << 10;
 
-/// An image that is coming. What it has brought stays only when it ends well,
-/// but for layers, which are there for another try.
+/// An image download in progress. If it fails, the completed layers are kept for a retry and
+/// everything else is discarded.
 pub struct Fetch {
     inner: Arc<Inner>,
     lease: Lease,
     target: Digest,
     name: Option<Reference>,
     platform: Platform,
-    /// The documents that are here, from the target down.
+    /// The documents stored so far, from the target down to the config.
     path: Vec<Digest>,
-    /// The image's, each with the digest of what was packed in it.
+    /// The image's layers, each with its diff ID.
     layers: Vec<(Descriptor, Digest)>,
-    /// Those that have come, each with its chunks.
+    /// The layers downloaded so far, each with its chunk list.
     came: Vec<(Digest, Chunks)>,
 }
 
 impl Store {
-    /// Begins to bring an image: the manifest or index `target`, which is to
-    /// have that name here, for this machine or another platform. A layer that is
-    /// to come alone is the target itself, and only opened and closed.
+    /// Starts downloading the manifest or index `target`, to be stored under `name`. `platform`
+    /// defaults to this node's. To download a single layer, pass it as `target` and call only
+    /// `open` and `close`.
     #[must_use]
     pub fn fetch(
         &self,
@@ -73,37 +74,37 @@ impl Store {
         }
     }
 
-    /// What is here of a layer, for somebody else who wants it.
+    /// Returns the complete or partial blob for serving to other nodes.
     #[must_use]
     pub fn offer(&self, blob: &Digest) -> Option<Offer> {
         Offer::of(&self.inner.blobs, &self.inner.partials, blob)
     }
 
-    /// A manifest, index or config, if it is here.
+    /// Returns a manifest, index or config, if it is in the store.
     #[must_use]
     pub fn document(&self, digest: &Digest) -> Option<Vec<u8>> {
         self.inner.blobs.document(digest).ok()
     }
 
-    /// The list of a layer's chunks, for [`Fetch::open`] elsewhere. Reads all
-    /// of the layer.
+    /// Computes a layer's chunk list, for [`Fetch::open`] on another node. Reads the entire layer.
     pub fn chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
         let mut lease = Lease::new(&self.inner);
         lease.pin(*blob);
         Ok(Chunks::of(blob, self.inner.blobs.reader(blob)?)?.to_bytes())
     }
 
-    /// Some of what is in a layer that is unpacked here, for [`Fetch::content`]
-    /// elsewhere: little, and read at once.
+    /// Returns the chunk sample of an unpacked layer, for [`Fetch::content`] on another node. The
+    /// sample is small and quick to read.
     #[must_use]
     pub fn sample(&self, content: &Digest) -> Option<Vec<u8>> {
         let sample = self.inner.blobs.husks.sample(content);
         sample.map(|sample| sample.to_bytes())
     }
 
-    /// Digests of all manifests and indexes whose images are here. Where only what was
-    /// in a layer is, it is the image's id and its [`unpacked`] digest: others go by the
-    /// former when they let their packed layers go, and by all when they look for an image.
+    /// Returns the digests of the manifests and indexes of all local images. If only the
+    /// uncompressed content of some layer is stored, returns the image ID and the [`unpacked`]
+    /// digest instead. Other nodes use only the real digests to decide whether to drop their
+    /// compressed layers, and all of them to locate an image.
     #[must_use]
     pub fn manifests(&self) -> Vec<Digest> {
         let state = lock(&self.inner.state);
@@ -123,8 +124,8 @@ impl Store {
         all.collect()
     }
 
-    /// What the images here that have a blob are known by: digests and canonical tags.
-    /// The content of a layer is its image's, too.
+    /// Returns the digests and canonical tags of the local images that contain `blob`. An image
+    /// also contains the uncompressed content of its layers.
     #[must_use]
     pub fn names_with(&self, blob: &Digest) -> Vec<String> {
         let husks = self.inner.blobs.husks.layers_of(blob);
@@ -142,8 +143,8 @@ impl Store {
         names.collect()
     }
 
-    /// Of an image, by what its tags point to, the id that [`Store::manifests`] tells
-    /// instead.
+    /// Returns the image ID that [`Store::manifests`] reports instead of the manifest digest for
+    /// the image `target`, if any.
     #[must_use]
     pub fn id_instead(&self, target: &Digest) -> Option<Digest> {
         let state = lock(&self.inner.state);
@@ -153,14 +154,15 @@ impl Store {
     }
 }
 
-/// What stands for a manifest or index where of some layers only the content is.
+/// Returns the digest that stands in for a manifest or index when some of its layers are stored
+/// only as uncompressed content.
 #[must_use]
 pub fn unpacked(target: &Digest) -> Digest {
     Digest::of(format!("unpacked {target}").as_bytes())
 }
 
-/// The digests that an index, a manifest or a config says: of manifests, of a config and
-/// layers, of layers' contents.
+/// Returns the digests that a document references: manifests for an index, the config and layers
+/// for a manifest, and diff IDs for a config.
 #[must_use]
 pub fn named_in(document: &[u8]) -> Vec<Digest> {
     let links = match Document::parse(document) {
@@ -176,14 +178,14 @@ pub fn named_in(document: &[u8]) -> Vec<Digest> {
     links.into_iter().map(|link| link.digest).collect()
 }
 
-/// How far the documents lead.
+/// The result of following the documents from the target.
 enum Walk {
     Lacks(Digest),
     Whole(Box<Manifest>),
 }
 
 impl Fetch {
-    /// The next document that lacks; `None` when all are here.
+    /// Returns the next missing document, or `None` if all are present.
     pub fn next_document(&mut self) -> Result<Option<Digest>> {
         Ok(match self.walk()? {
             Walk::Lacks(digest) => Some(digest),
@@ -191,25 +193,26 @@ impl Fetch {
         })
     }
 
-    /// Those that are here, from the target down, as [`Fetch::next_document`] found them.
+    /// Returns the stored documents from the target down, as last found by
+    /// [`Fetch::next_document`].
     #[must_use]
     pub fn documents(&self) -> &[Digest] {
         &self.path
     }
 
-    /// The image's id, once all documents are here.
+    /// Returns the image ID. Requires all documents to be present.
     pub fn id(&mut self) -> Result<Digest> {
         Ok(self.manifest()?.config.digest)
     }
 
-    /// Takes a document in; refuses one with another digest.
+    /// Stores a document. Fails if it does not match `digest`.
     pub fn keep_document(&mut self, digest: Digest, bytes: &[u8]) -> Result<()> {
         let mut bytes = bytes;
         self.lease.write(&mut bytes, Some(digest)).map(drop)
     }
 
-    /// The layers that lack, lowest first, with their sizes. Refuses an image
-    /// that the card has no room for.
+    /// Returns the missing layers and their sizes in bytes, bottom first. Fails if the disk has no
+    /// space for the image.
     pub fn layers(&mut self) -> Result<Vec<(Digest, u64)>> {
         let Manifest { config, layers, .. } = self.manifest()?;
         let config = ImageConfig::parse(&self.inner.blobs.document(&config.digest)?)?;
@@ -218,8 +221,8 @@ impl Fetch {
         for (layer, _) in &self.layers {
             self.lease.pin(layer.digest);
         }
-        // What was packed in one is not held yet: if it came in an earlier try, and
-        // leaves no room for its folder, it goes, and the layer comes packed.
+        // Do not pin the uncompressed contents yet. If one from an earlier attempt leaves no space
+        // to unpack it, GC evicts it and the layer is downloaded compressed.
         let (coming, packed) = self.needs(None);
         self.inner.check_room(coming, packed)?;
         for (_, content) in &self.layers {
@@ -234,7 +237,7 @@ impl Fetch {
         Ok(absent)
     }
 
-    /// Its layers and their contents, once [`Fetch::layers`] has said which lack.
+    /// Returns the digests and diff IDs of the image's layers. Valid after [`Fetch::layers`].
     #[must_use]
     pub fn blobs(&self) -> BTreeSet<Digest> {
         let layers = self.layers.iter();
@@ -243,8 +246,8 @@ impl Fetch {
             .collect()
     }
 
-    /// Bytes that are to come, and those that layers need beside them to become folders.
-    /// `plain`: what was packed in one, if it is to come in its place, and its bytes.
+    /// Returns the bytes still to download, and the additional bytes needed to unpack the layers.
+    /// `plain` is the diff ID and size of a layer that is to be downloaded uncompressed instead.
     fn needs(&self, plain: Option<(Digest, u64)>) -> (u64, u64) {
         let blobs = &self.inner.blobs;
         let (mut coming, mut links) = (BTreeMap::new(), Vec::new());
@@ -267,19 +270,20 @@ impl Fetch {
         (coming, self.inner.packed(&links, &diff_ids))
     }
 
-    /// What was packed in one of [`Fetch::layers`]: it can come in its place, under
-    /// this digest. Also how many bytes of it are fewer than the packed ones: 0 if
-    /// layers here have too little of it, or if there is little room on the card, where it
-    /// is twice for a time. Layers of images with other names are known to have some by
-    /// what another [`Store`] told as its `sample`, which may be empty.
+    /// Returns the diff ID under which a compressed layer from [`Fetch::layers`] can be downloaded
+    /// uncompressed instead, and the byte count below which doing so transfers less.
+    ///
+    /// The count is 0 if local layers share too little with it, or if the disk lacks space to hold
+    /// it twice for a while. `sample` comes from another [`Store`] and may be empty. It is used to
+    /// find shared chunks in layers of images with other names.
     #[must_use]
     pub fn content(&self, layer: &Digest, sample: &[u8]) -> Option<(Digest, u64)> {
         let mut packed = self.layers.iter().filter(|(of, own)| of.digest != *own);
         let (link, content) = packed.find(|(of, _)| of.digest == *layer)?;
         let mut rest = Sample::read(sample);
-        // The packed bytes may be fewer than what is new.
+        // The compressed layer may be smaller than the chunks that are missing.
         let is_alike = !self.alike(&mut rest).is_empty() && rest.bytes() < link.size;
-        // A small one is here at once.
+        // A small layer downloads quickly anyway.
         let is_worth_it = link.size > PART_BYTES && (is_alike || !self.similar(link).is_empty());
         let size = link.size.saturating_mul(UNPACKED_MAX);
         let (coming, packed) = self.needs(Some((*content, size)));
@@ -292,22 +296,23 @@ impl Fetch {
         Some((*content, fewer.saturating_sub(came)))
     }
 
-    /// Goes on with a layer, or with what was packed in one, or begins it. `list` is
-    /// what another [`Store`] told of its chunks. What layers here have of it is taken
-    /// from there.
+    /// Starts or resumes the download of a layer or of its uncompressed content. `list` is the
+    /// chunk list from another [`Store`]. Chunks found in local layers are copied from them.
     pub fn open(&self, layer: Digest, size: u64, list: &[u8]) -> Result<Arc<Partial>> {
         let mut layers = self.layers.iter();
         match layers.find(|(of, content)| of.digest == layer || *content == layer) {
-            // No manifest says its bytes: nobody has looked for room yet.
+            // The manifest does not give the uncompressed size, so free space has not been checked
+            // for it yet.
             Some((of, _)) if of.digest != layer => {
                 let (coming, packed) = self.needs(Some((layer, size)));
                 if self.inner.check_room(coming, packed).is_err() {
-                    // What came of the packed one may be in the way.
+                    // A partial download of the compressed layer may be using the space.
                     self.drop_rests(&BTreeSet::from([of.digest]));
                     self.inner.check_room(coming, packed)?;
                 }
             }
-            // It comes packed after all, and has to fit where some of its content is.
+            // The layer is downloaded compressed after all, so free the space of any partial
+            // uncompressed download.
             Some((_, content)) if *content != layer => {
                 self.drop_rests(&BTreeSet::from([*content]));
             }
@@ -319,7 +324,7 @@ impl Fetch {
         }
         let partial = Partial::open(&self.inner.blobs, layer, size, list)?;
         let partial = Arc::new(partial);
-        // First, as what nobody is bringing may be pruned.
+        // Register it first, because a partial blob that is not being downloaded may be pruned.
         self.inner.partials.insert(&partial);
         if size > SOUGHT_BYTES_MIN && !partial.lacking().is_empty() {
             self.reuse(&partial, size);
@@ -327,8 +332,7 @@ impl Fetch {
         Ok(partial)
     }
 
-    /// Takes every chunk of a layer that some other one here has. What these do not
-    /// give comes from elsewhere.
+    /// Copies every missing chunk that a local layer has. The remaining chunks must be downloaded.
     fn reuse(&self, partial: &Partial, size: u64) {
         let blobs = &self.inner.blobs;
         let warn = |other: &Digest, taken: Result<()>| {
@@ -341,12 +345,13 @@ impl Fetch {
             warn(&other, sought.take_listed(&chunks, || blobs.reader(&other)));
             listed.insert(other);
         }
-        // What is packed differs from the first change on.
+        // Only for uncompressed content: compressed layers differ from the first change onward.
         let mut layers = self.layers.iter();
         let plain = layers.find(|(_, content)| *content == partial.digest());
         let similar = plain.map(|(link, _)| self.similar(link));
         for (other, content) in similar.into_iter().flatten() {
-            // Older agents kept no lists, and another platform's layer has no husk.
+            // Older agents stored no chunk lists, and another platform's layer has no tar-split
+            // metadata.
             let lack = size.saturating_sub(partial.kept_bytes());
             if !listed.contains(&content) && lack >= size / LARGER_MAX as u64 {
                 let read = blobs.reader(&other);
@@ -356,31 +361,30 @@ impl Fetch {
         }
     }
 
-    /// Throws away what came of blobs that are not needed any more, but for what
-    /// somebody else is bringing.
+    /// Deletes the partial downloads of `blobs`, except those that another fetch is using.
     fn drop_rests(&self, blobs: &BTreeSet<Digest>) {
         let partials = &self.inner.partials;
         let is_used = |blob: &Digest| !blobs.contains(blob) || partials.find(blob).is_some();
         self.inner.blobs.drop_partial(&is_used);
     }
 
-    /// Throws away what is here of a layer: it comes otherwise.
+    /// Deletes a partial layer that will be obtained in another way.
     pub fn forget(&self, layer: &Partial) -> Result<()> {
         std::fs::remove_file(layer.path())?;
         let _ = std::fs::remove_file(list_path(layer.path()));
         Ok(())
     }
 
-    /// A layer of which nothing lacks becomes a blob. `false`: it is not what
-    /// its digest says, so its list was wrong; nothing is kept of it.
+    /// Verifies a fully downloaded layer and moves it into the blob store. If its digest does not
+    /// match, the chunk list was wrong: deletes the data and returns `false`.
     pub fn close(&mut self, layer: &Partial) -> Result<bool> {
         if !layer.is_whole()? {
             self.forget(layer)?;
             return Ok(false);
         }
         self.lease.adopt(layer.path(), layer.digest())?;
-        // For another try, should this one end here. The table speaks only
-        // of what has reached the disk.
+        // Record the layer so that a retry can reuse it. The table must refer only to data that is
+        // synced to disk.
         self.inner.sync()?;
         let digest = layer.digest();
         self.inner.commit(|table, _| table.arrived.insert(digest))?;
@@ -389,14 +393,14 @@ impl Fetch {
         Ok(true)
     }
 
-    /// Makes an image of what came.
+    /// Unpacks the downloaded layers and commits the image.
     pub fn finish(&mut self, progress: &mut dyn FnMut(LoadProgress)) -> Result<Vec<Loaded>> {
         let manifest = self.manifest()?;
         let config = self.inner.blobs.document(&manifest.config.digest)?;
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         let size = self.inner.blobs.size(&self.target).unwrap_or_default();
         let mut target = Descriptor::new("", self.target, size);
-        // A name with a digest alone is none that could lead somewhere else.
+        // A digest-only reference is immutable, so it needs no tag entry.
         let name = self.name.as_ref().filter(|name| name.tag.is_some());
         if let Some(name) = name.filter(|name| !self.is_outdated(name, &manifest)) {
             let key = NAME_ANNOTATION.to_owned();
@@ -416,13 +420,14 @@ impl Fetch {
         let layers: BTreeSet<Digest> = layers.chain(diff_ids).collect();
         self.inner
             .commit(|table, _| table.arrived.retain(|layer| !layers.contains(layer)))?;
-        // Each came in one way, and perhaps some of it in the other.
+        // Each layer arrived either compressed or uncompressed, and a partial download of the other
+        // form may remain.
         self.drop_rests(&layers);
         Ok(loaded)
     }
 
-    /// The name's digest says what is wanted, and a person has given its tag to a
-    /// newer image meanwhile: there the tag stays.
+    /// Returns true if `name` is pinned to a digest and a user has since moved its tag to a newer
+    /// image. The tag must then stay on that image.
     fn is_outdated(&self, name: &Reference, manifest: &Manifest) -> bool {
         let store = Store {
             inner: Arc::clone(&self.inner),
@@ -450,7 +455,7 @@ impl Fetch {
         }
     }
 
-    /// From the target to this platform's manifest and config.
+    /// Follows the documents from the target to this platform's manifest and config.
     fn walk(&mut self) -> Result<Walk> {
         let mut next = self.target;
         self.path.clear();
@@ -484,7 +489,7 @@ impl Fetch {
         let ranked = images.filter_map(|link| {
             let rank = match &link.platform {
                 Some(platform) => self.platform.rank(platform)?,
-                // An index inside, or a tool that says nothing.
+                // A nested index, or the tool omitted the platform.
                 None => usize::MAX,
             };
             Some((rank, link.digest))
@@ -498,18 +503,19 @@ impl Fetch {
         })
     }
 
-    /// Layers that have much of what a sample is of: this image's, as a `chmod` of some
-    /// files packs them anew, and any other's. What none of them has stays in it.
+    /// Returns the local layers that share many chunks with `sample`, and removes those chunks from
+    /// it. This image's own layers count too, because a `chmod` copies files into a new layer.
     fn alike(&self, sample: &mut Sample) -> Vec<Digest> {
         let mut others = self.inner.blobs.husks.alike(sample);
         let came = self.came.iter();
         others.extend(came.map(|(blob, chunks)| (*blob, chunks.sample())));
-        // Layers that older agents unpacked have no sample, and may have all of it.
+        // Leave one slot for layers that older agents unpacked. They have no sample, but may
+        // contain all the chunks.
         sample.choose(others.iter(), SIMILAR_MAX - 1)
     }
 
-    /// Layers of images in the same repository, those of about the same size first,
-    /// each with the digest of its content.
+    /// Returns the digests and diff IDs of local layers from the same repository, closest in size
+    /// first.
     fn similar(&self, layer: &Descriptor) -> Vec<(Digest, Digest)> {
         let Some(name) = &self.name else {
             return Vec::new();
@@ -532,7 +538,7 @@ impl Fetch {
             layers.zip(contents.unwrap_or_default())
         });
         let others = layers.filter(|((told, _), _)| told.digest != layer.digest);
-        // Their manifests' words, as how much a layer packs down to is in both.
+        // Compare the sizes in the original manifests, so that both are compressed sizes.
         let sizes = others.map(|((told, kept), content)| {
             (told.size.abs_diff(layer.size), (kept.digest, content))
         });

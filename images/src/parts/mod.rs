@@ -1,18 +1,17 @@
-//! Images that come from elsewhere, each layer in parts.
+//! Downloads images from other nodes, each layer in parts.
 //!
 //! ```text
-//! Fetch   documents first, then what lacks of the layers; at last an image
-//! Chunks  what a layer is made of: pieces that end where its content says so
-//! Partial a layer that is coming: chunks are kept once they are right
-//! Offer   what is here of a layer, whole or not, for whoever wants it
-//! Sample  some of a layer's chunks, which tell whether its content is worth asking for
+//! Fetch   downloads the documents, then the missing layers, then commits the image
+//! Chunks  a layer's list of content-defined chunks
+//! Partial a layer being downloaded; stores chunks after verifying them
+//! Offer   a complete or partial layer, for serving to other nodes
+//! Sample  a subset of a layer's chunks, to decide whether to download it uncompressed
 //! ```
 //!
-//! **Invariants:** a chunk is compared with its layer's list before it is kept,
-//! and the layer with its digest before it is used; the list itself may be a
-//! lie, which the layer's digest shows. What was kept of a layer outlives this
-//! process and is then checked anew, as nobody knows what reached the disk. Who
-//! sends is not known here.
+//! Invariants: each chunk is verified against the layer's chunk list before it is stored, and
+//! the layer against its digest before it is used. The chunk list is untrusted; a wrong one
+//! fails the digest check. Partial layers survive a restart and are then verified again,
+//! because they may not have been synced to disk. The caller provides the transport.
 
 mod chunks;
 mod fetch;

@@ -1,10 +1,10 @@
-//! A layer that is coming: a file as long as the layer, in which chunks appear
-//! as they come, and beside it the list that they are checked by. A chunk that is in
-//! the layer several times is asked for once, and put in all its places.
+//! A partly downloaded layer: a file of the layer's full size that is filled chunk by chunk,
+//! and the chunk list used to verify it. A chunk that occurs several times is requested once
+//! and written to all its offsets.
 //!
 //! ```text
-//! blobs/partial/HEX         what is here of the blob, each chunk at its place
-//! blobs/partial/HEX.chunks  its list
+//! blobs/partial/HEX         the chunks received so far, each at its offset
+//! blobs/partial/HEX.chunks  the chunk list
 //! ```
 
 use super::chunks::{Chunk, Chunks, Name, PART_BYTES, cut, name, parts_of};
@@ -22,7 +22,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-/// Layers that are coming, for those who want them, too.
+/// The layer downloads in progress, so that they can be served to other nodes.
 #[derive(Default)]
 pub(crate) struct Partials(Mutex<BTreeMap<Digest, Weak<Partial>>>);
 
@@ -31,7 +31,7 @@ impl Partials {
         lock(&self.0).get(digest).and_then(Weak::upgrade)
     }
 
-    /// Nothing is coming.
+    /// Returns true if no download is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         let all = lock(&self.0);
         all.values().all(|partial| partial.strong_count() == 0)
@@ -44,23 +44,23 @@ impl Partials {
     }
 }
 
-/// A layer that is coming.
+/// A layer being downloaded.
 pub struct Partial {
     digest: Digest,
     size: u64,
     path: PathBuf,
     file: File,
     chunks: Chunks,
-    /// By the first of some chunks that are the same, the others.
+    /// Maps the index of a duplicate chunk's first occurrence to the indexes of the others.
     repeated: BTreeMap<usize, Vec<usize>>,
-    /// All these others.
+    /// All values of `repeated`.
     repeats: BTreeSet<usize>,
-    /// Which chunks are here.
+    /// Whether each chunk has been stored.
     has: Mutex<Vec<bool>>,
 }
 
 impl Partial {
-    /// Goes on with what there is of the blob, or begins.
+    /// Opens or creates the partial file, and verifies any chunks that it already has.
     pub(super) fn open(blobs: &Blobs, digest: Digest, size: u64, list: &[u8]) -> Result<Self> {
         let chunks = Chunks::read(list, size)?;
         let path = blobs.partial(&digest);
@@ -95,7 +95,8 @@ impl Partial {
         Ok(partial)
     }
 
-    /// A power cut may have left a chunk in any of its places only.
+    /// Copies each duplicate chunk to all its offsets. After a power failure, only some of them may
+    /// have it.
     fn repeat_kept(&self) -> Result<()> {
         for (first, others) in &self.repeated {
             let kept = {
@@ -112,7 +113,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Bytes that are here.
+    /// Returns the number of bytes stored so far.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         let has = lock(&self.has);
@@ -121,7 +122,7 @@ impl Partial {
         kept.map(|(chunk, _)| u64::from(chunk.length)).sum()
     }
 
-    /// Parts of which something is to be asked for.
+    /// Returns the parts that still have chunks to request.
     #[must_use]
     pub fn lacking(&self) -> Vec<u32> {
         let parts = 0..parts_of(self.size);
@@ -130,7 +131,7 @@ impl Partial {
             .collect()
     }
 
-    /// Whether all of a part is here.
+    /// Returns true if all chunks of `part` are stored.
     #[must_use]
     pub fn has_part(&self, part: u32) -> bool {
         let has = lock(&self.has);
@@ -138,7 +139,7 @@ impl Partial {
             .is_some_and(|chunks| chunks.iter().all(|has| *has))
     }
 
-    /// What lacks of a part: where it begins, and how many bytes.
+    /// Returns the missing ranges of `part`, as offset and length in bytes.
     #[must_use]
     pub fn wanted(&self, part: u32) -> Vec<(u64, u32)> {
         let mut ranges: Vec<(u64, u32)> = Vec::new();
@@ -153,8 +154,8 @@ impl Partial {
         ranges
     }
 
-    /// Takes in the bytes that lacked of a part. `false`: some are wrong, and
-    /// from there on none was kept.
+    /// Verifies and stores the missing bytes of `part`. Returns `false` if the data is wrong;
+    /// chunks from the first bad one onward are not stored.
     pub fn keep(&self, part: u32, mut bytes: &[u8]) -> Result<bool> {
         for (number, chunk) in self.absent(part) {
             let Some((own, rest)) = bytes.split_at_checked(chunk.length as usize) else {
@@ -173,7 +174,7 @@ impl Partial {
         &self.chunks
     }
 
-    /// What lacks now, to be looked for in other blobs.
+    /// Returns the currently missing chunks, for lookup in other blobs.
     pub(super) fn seek(&self) -> Sought<'_> {
         let parts = 0..parts_of(self.size);
         let absent = parts.flat_map(|part| self.absent(part));
@@ -194,10 +195,11 @@ impl Partial {
             .collect()
     }
 
-    /// Writes a chunk wherever it lacks; `first` is its first number.
+    /// Writes a chunk to every offset that lacks it. `first` is the index of its first occurrence.
     fn put(&self, first: usize, bytes: &[u8]) -> Result<()> {
         let within = |e: io::Error| Error::from(e).within(self.path.display());
-        // The first one last: it is asked for as long as any place lacks.
+        // Write the first occurrence last, so that the chunk is requested again while any copy is
+        // missing.
         let others = self.repeated.get(&first).into_iter().flatten().copied();
         for number in others.chain([first]) {
             let lacks = lock(&self.has).get(number) == Some(&false);
@@ -212,7 +214,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Whether these bytes are here.
+    /// Returns true if the entire byte range is stored.
     fn covers(&self, at: u64, length: u64) -> bool {
         let has = lock(&self.has);
         let chunks = has.get(self.chunks.around(at, length));
@@ -220,8 +222,8 @@ impl Partial {
             && chunks.is_some_and(|chunks| chunks.iter().all(|has| *has))
     }
 
-    /// Whether it is the blob. If not, its list was a lie, and nothing of it is
-    /// believed any more.
+    /// Returns true if the file matches the blob's digest and size. If not, the chunk list was
+    /// wrong and none of the data can be trusted.
     pub(super) fn is_whole(&self) -> Result<bool> {
         let mut bytes = HashingReader::new(At {
             file: &self.file,
@@ -240,15 +242,15 @@ impl Partial {
     }
 }
 
-/// The chunks that lack of a layer.
+/// The missing chunks of a layer.
 pub(super) struct Sought<'a> {
     partial: &'a Partial,
-    /// Their numbers, by name and length.
+    /// Chunk indexes by name and length.
     absent: BTreeMap<(Name, usize), usize>,
 }
 
 impl Sought<'_> {
-    /// Takes what a blob with these chunks has of them, and reads no more of it.
+    /// Copies missing chunks from a blob whose chunk list is known, reading only those chunks.
     pub(super) fn take_listed(
         &mut self,
         chunks: &Chunks,
@@ -273,12 +275,13 @@ impl Sought<'_> {
         Ok(())
     }
 
-    /// Takes what a blob has of them, all of which is read.
+    /// Copies missing chunks from a blob without a chunk list, reading all of it.
     pub(super) fn take_cut(&mut self, blob: impl Read) -> Result<()> {
         cut(blob).try_for_each(|piece| self.take(&piece.map_err(io::Error::from)?.data))
     }
 
-    /// By what the bytes are, not by what they were: the card may have spoilt them.
+    /// Stores `bytes` if they are a missing chunk. Hashes them again instead of trusting a list,
+    /// because the disk may have corrupted them.
     fn take(&mut self, bytes: &[u8]) -> Result<()> {
         match self.absent.remove(&(name(bytes), bytes.len())) {
             Some(number) => self.partial.put(number, bytes),
@@ -304,19 +307,19 @@ pub(super) fn list_path(partial: &Path) -> PathBuf {
     partial.with_extension("chunks")
 }
 
-/// Bytes that a layer that was coming takes on the disk already.
+/// Returns the disk space in bytes that a partial download already uses.
 pub(super) fn bytes_on_disk(blobs: &Blobs, digest: &Digest) -> u64 {
     const BLOCK: u64 = 512;
     let about = fs::metadata(blobs.partial(digest));
     about.map_or(0, |about| about.blocks() * BLOCK)
 }
 
-/// What there is of a blob.
+/// A blob that can be served to other nodes.
 #[derive(Clone)]
 pub enum Offer {
-    /// All of it.
+    /// The complete blob.
     Whole(Arc<Blob>),
-    /// It is coming.
+    /// A blob that is still being downloaded.
     Partly(Arc<Partial>),
 }
 
@@ -328,7 +331,7 @@ impl Offer {
         partials.find(digest).map(Self::Partly)
     }
 
-    /// Parts that the blob has.
+    /// Returns the total number of parts in the blob.
     #[must_use]
     pub fn parts(&self) -> u32 {
         match self {
@@ -337,7 +340,7 @@ impl Offer {
         }
     }
 
-    /// Reads bytes of one part; refuses those that are not here.
+    /// Reads a byte range of one part. Fails if the range is outside the part or not stored yet.
     pub fn read(&self, part: u32, at: u64, buffer: &mut [u8]) -> Result<()> {
         let start = u64::from(part) * PART_BYTES;
         let end = start + PART_BYTES + super::CHUNK_BYTES_MAX as u64;

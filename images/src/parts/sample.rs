@@ -1,23 +1,24 @@
-//! Some of a layer's chunks, by which others are found that have much in common with
-//! it, whatever their images are called. Lengths say which: the rest needs no names.
+//! A sample of a layer's chunks, used to find similar layers regardless of image names. Chunks are
+//! selected by their length, so the others need no hashing.
 
 use super::chunks::{CHUNK_BYTES, Chunk, Name};
 use crate::digest::Digest;
 use std::collections::BTreeSet;
 
-/// One of so many chunks is in a sample.
+/// About one in this many chunks is sampled.
 const ONE_OF: usize = 16;
-/// Who has so many in common has some half a megabyte: worth reading a layer for,
+/// Minimum number of shared sample chunks that makes a layer worth reading. It corresponds to about
+/// half a megabyte.
 const COMMON_MIN: usize = 4;
-/// if that is not more than so many times as large: a small board reads and hashes some
-/// 20 MB a second, and a slow network moves 2.
+/// A layer is read only if it is at most this many times the size of the shared data. A small node
+/// reads and hashes about 20 MB/s, and a slow network transfers 2 MB/s.
 pub(super) const LARGER_MAX: usize = 8;
 
 #[derive(Default)]
 pub(crate) struct Sample(BTreeSet<Name>);
 
 impl Sample {
-    /// Of a blob with these chunks.
+    /// Builds the sample of a chunk list.
     pub(super) fn of(chunks: &[Chunk]) -> Self {
         let own = chunks.iter().filter(|chunk| is_in(chunk.length as usize));
         Self(own.map(|chunk| chunk.name).collect())
@@ -32,26 +33,27 @@ impl Sample {
         self.0.iter().flatten().copied().collect()
     }
 
-    /// Nothing is alike to so little.
+    /// Returns true if the sample is too small to match any other.
     pub(crate) fn is_small(&self) -> bool {
         self.0.len() < COMMON_MIN
     }
 
-    /// About how many bytes the blob has that it is of.
+    /// Estimates the size of the sampled blob.
     pub(super) fn bytes(&self) -> u64 {
         let [_, about, _] = CHUNK_BYTES;
         self.0.len() as u64 * (ONE_OF * about) as u64
     }
 
-    /// How many chunks another one has, too; `None`: not enough to read its layer.
+    /// Returns the number of chunks shared with `other`, or `None` if there are too few to justify
+    /// reading its layer.
     pub(crate) fn common(&self, other: &Self) -> Option<usize> {
         let common = self.0.intersection(&other.0).count();
         let is_enough = common >= COMMON_MIN.max(other.0.len() / LARGER_MAX);
         is_enough.then_some(common)
     }
 
-    /// Of others those to read for it, as each has much that those before it lack. What
-    /// none has is all that stays in this one.
+    /// Greedily selects up to `most` layers to read, each adding many chunks that the earlier ones
+    /// lack. Removes the covered chunks from this sample.
     pub(super) fn choose<'a>(
         &mut self,
         others: impl Iterator<Item = &'a (Digest, Self)> + Clone,
@@ -71,7 +73,8 @@ impl Sample {
     }
 }
 
-/// The longest chunks are no multiple and one more: those of zeros are in many layers.
+/// Selects by remainder 1 to exclude maximum-length chunks, because all-zero chunks have that
+/// length and occur in many layers.
 fn is_in(length: usize) -> bool {
     length % ONE_OF == 1
 }
@@ -86,8 +89,8 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_is_read_only_for_much_that_others_lack() {
-        // The second has all of the first, and the last two have little more, or are large.
+    fn chooses_only_layers_that_add_many_missing_chunks() {
+        // The second contains all of the first. The last two add too little or are too large.
         let others = [0..20, 0..40, 30..50, 48..52, 95..200];
         let others = others.map(|names| (Digest::of(&[names.start, names.end]), sample(names)));
         let mut new = sample(0..100);

@@ -1,5 +1,5 @@
-//! Keeps recent manifests in memory, so that a pull that fails later, and is retried
-//! for a task, does not spend the registry's pull allowance again.
+//! Caches recent manifests in memory, so that retrying a task's failed pull does not count against
+//! the registry's rate limit again.
 
 use crate::{digest::Digest, store::lock};
 use std::{
@@ -7,10 +7,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Bytes of all cached manifests. A typical index or manifest has 1 to 10 kB.
+/// Maximum total size of the cached manifests. A typical index or manifest has 1 to 10 kB.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Manifests by digest, the least recently used first. Clones share them.
+/// Manifests by digest, least recently used first. Clones share the same cache.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ManifestCache(Arc<Mutex<VecDeque<Entry>>>);
 

@@ -15,13 +15,13 @@ use std::{
     time::Duration,
 };
 
-/// Longest wait for a name, and again for a connection. It allows for a few lost packets.
+/// Timeout for the DNS lookup, and separately for connecting. It allows for a few lost packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Head start of each address before the next is tried too (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const DNS_PORT: u16 = 53;
 
-/// Connects to a host. `last` is the address that answered last time, and is tried first.
+/// Connects to a host. `last` is the address that worked last time, and is tried first.
 pub(super) async fn dial(
     (host, port): (&str, u16),
     last: Option<SocketAddr>,
@@ -41,7 +41,7 @@ pub(super) async fn dial(
     connected.map_err(|(address, e)| e.within(format_args!("dial tcp {address}: connect")))
 }
 
-/// Alternates the address families, so that a dead one costs one delay.
+/// Interleaves the address families, so that an unreachable family costs only one delay.
 fn in_order(mut addresses: Vec<SocketAddr>, last: Option<SocketAddr>) -> Vec<SocketAddr> {
     addresses.sort_by_key(|address| Some(*address) != last);
     let starts_with_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
@@ -57,7 +57,8 @@ fn in_order(mut addresses: Vec<SocketAddr>, last: Option<SocketAddr>) -> Vec<Soc
     ranked.into_iter().map(|(.., address)| address).collect()
 }
 
-/// Starts one attempt after the other, and keeps them all running. Needs an address.
+/// Starts staggered connection attempts and returns the first that succeeds. `addresses` must not
+/// be empty.
 async fn race(addresses: Vec<SocketAddr>) -> Result<TcpStream, (SocketAddr, Error)> {
     let mut waiting = addresses.into_iter();
     let mut attempts = Vec::new();
@@ -95,7 +96,7 @@ pub type Resolver = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
 
 static RESOLVER: std::sync::OnceLock<Resolver> = std::sync::OnceLock::new();
 
-/// Replaces the C library's resolver for this process. The first call counts.
+/// Replaces the C library's resolver for this process. Only the first call has an effect.
 pub fn resolve_with(resolver: Resolver) {
     let _ = RESOLVER.set(resolver);
 }
@@ -116,7 +117,7 @@ async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
     })
 }
 
-/// Whether `/etc/hosts` has a name, so that it resolves without a network.
+/// Returns true if `/etc/hosts` lists `name`, so that it resolves without a network.
 #[must_use]
 pub fn is_in_hosts_file(name: &str) -> bool {
     let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
@@ -125,8 +126,8 @@ pub fn is_in_hosts_file(name: &str) -> bool {
     names.any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// On a thread of its own. smol's pool would try without a pause where the system
-/// refuses one, past every patience, and keep for good to as few as it had.
+/// Resolves a host on a dedicated thread. If the system refuses a new thread, smol's blocking pool
+/// would retry in a busy loop, ignoring all timeouts, and permanently lower its thread limit.
 async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
     let (found, finds) = bounded(1);
     let thread = std::thread::Builder::new().name("lookup".into());
@@ -135,21 +136,21 @@ async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
             Some(resolver) => resolver(&host, port),
             None => (host, port).to_socket_addrs().map(Vec::from_iter),
         };
-        // Whoever asked may have lost patience.
+        // The caller may have timed out.
         let _ = found.try_send(addresses);
     })?;
     finds.recv().await.map_err(io::Error::other)?
 }
 
-/// Whether packets to any name server have a way. Without one the C library
-/// waits for seconds all the same.
+/// Returns true if there is a route to any name server. Without one, the C library would still wait
+/// for seconds.
 fn reaches_names() -> bool {
     let Ok(text) = std::fs::read_to_string("/etc/resolv.conf") else {
         return true;
     };
     let named = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
     let mut servers = text.lines().filter_map(named).peekable();
-    // Without any the one on this machine is asked.
+    // With no name server configured, the resolver uses the local one.
     servers.peek().is_none() || servers.any(has_way)
 }
 
@@ -169,7 +170,7 @@ mod tests {
     use smol::block_on;
 
     #[test]
-    fn a_name_is_looked_up() {
+    fn resolves_localhost() {
         let found = block_on(look_up("localhost", 80)).unwrap();
         assert!(!found.is_empty());
         assert!(

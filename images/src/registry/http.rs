@@ -1,6 +1,6 @@
-//! One HTTP/1.1 request at a time, each on a connection of its own, as calls
-//! that block. hyper reads and writes it, rustls seals it. Every wait has an
-//! end: for the name, the connection, the answer, and each piece of a body.
+//! A blocking HTTP/1.1 client on hyper and rustls. It sends one request at a time, each on a new
+//! connection. The DNS lookup, the connection, the response and each read of a body all have
+//! timeouts.
 
 use super::{
     dial::dial,
@@ -45,14 +45,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// Without a byte for so long a transfer has broken off.
+/// Idle timeout of a transfer.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Longest response head of a proxy, in bytes.
+/// Maximum size of a proxy's response head, in bytes.
 const PROXY_HEAD_BYTES_MAX: usize = 16 << 10;
-/// What registries count their users by.
+/// The `User-Agent` header, by which registries identify clients.
 const AGENT: &str = concat!("skep/", env!("CARGO_PKG_VERSION"));
 
-/// What is asked, and what is sent along.
+/// An HTTP request.
 pub(super) struct Asked {
     pub(super) method: Method,
     pub(super) url: Uri,
@@ -60,7 +60,7 @@ pub(super) struct Asked {
     pub(super) body: Upload,
 }
 
-/// What is sent: so many bytes of a stream.
+/// A request body of known length, read from a stream.
 #[derive(Default)]
 pub(super) struct Upload {
     from: Option<Box<dyn Read + Send>>,
@@ -68,7 +68,7 @@ pub(super) struct Upload {
     sent: Arc<AtomicU64>,
 }
 
-/// A request's answer; reading its body blocks.
+/// An HTTP response. Reading its body blocks.
 pub(super) struct Answer {
     /// The URL that was requested.
     pub(super) url: Uri,
@@ -78,24 +78,25 @@ pub(super) struct Answer {
     rest: Bytes,
 }
 
-/// A connection: nothing moves on it unless it is polled.
+/// hyper's connection future. It must be polled for any I/O to happen.
 type Link = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Hears how many bytes of a body are on their way; its failure ends the request.
+/// Progress callback that receives the number of body bytes sent. Returning an error aborts the
+/// request.
 pub(super) type Sent<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
 /// How far the latest request got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Contact {
-    /// No name, no connection, or no response in time.
+    /// The DNS lookup or the connection failed, or the response timed out.
     #[default]
     None,
-    /// The TLS handshake or the proxy refused.
+    /// The TLS handshake failed or the proxy rejected the request.
     Refused,
-    /// An HTTP response came.
+    /// An HTTP response was received.
     Answered,
 }
 
@@ -103,12 +104,12 @@ pub(super) enum Contact {
 pub(super) struct Client {
     trust: Trust,
     proxies: Proxies,
-    /// For the TLS handshake, and again for the head of the response.
+    /// Timeout for the TLS handshake, and separately for the response head.
     pub(super) timeout: Duration,
-    /// The address that last answered for each origin.
+    /// The last working address of each origin.
     addresses: RefCell<BTreeMap<String, SocketAddr>>,
     pub(super) contact: Cell<Contact>,
-    /// The server's `Retry-After`, if it was too long to wait for, and its refusal.
+    /// The server's `Retry-After` delay and error, if the delay was too long to wait for.
     pub(super) throttled: RefCell<Option<(Duration, Error)>>,
 }
 
@@ -141,7 +142,7 @@ impl Client {
             None => self.connect(&asked.url).await?,
             Some(proxy) => self.connect_through(proxy, &asked.url).await?,
         };
-        // A plain request goes to the proxy itself, with the whole URL.
+        // A plain HTTP request is sent to the proxy itself, with the absolute URL.
         let forwarder = proxy.filter(|_| !url::is_tls(&asked.url));
         let is_forwarded = forwarder.is_some();
         let authorization = forwarder.and_then(|proxy| proxy.authorization);
@@ -168,7 +169,7 @@ impl Client {
         self.secure(Box::new(stream), to).await
     }
 
-    /// Starts TLS if the URL asks for it.
+    /// Starts TLS if the URL's scheme requires it.
     async fn secure(&self, stream: Box<dyn Duplex>, to: &Uri) -> Result<Box<dyn Duplex>> {
         if !url::is_tls(to) {
             return Ok(stream);
@@ -210,7 +211,7 @@ impl Client {
     }
 }
 
-/// Asks a proxy for a tunnel, and returns its status, such as `200 OK`.
+/// Sends a CONNECT request to a proxy and returns the status, such as `200 OK`.
 async fn tunnel(stream: &mut Box<dyn Duplex>, proxy: &Proxy, to: &Uri) -> Result<String> {
     let target = format!("{}:{}", to.host().unwrap_or_default(), url::port(to));
     let mut request =
@@ -220,7 +221,7 @@ async fn tunnel(stream: &mut Box<dyn Duplex>, proxy: &Proxy, to: &Uri) -> Result
     }
     stream.write_all((request + "\r\n").as_bytes()).await?;
     stream.flush().await?;
-    // Byte by byte: what follows the head belongs to TLS.
+    // Read byte by byte, because the data after the head belongs to TLS.
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         let mut byte = [0];
@@ -234,11 +235,11 @@ async fn tunnel(stream: &mut Box<dyn Duplex>, proxy: &Proxy, to: &Uri) -> Result
     Ok(status.unwrap_or_default().1.escape_debug().to_string())
 }
 
-/// Sends JSON to a server that is no registry, as a binary has room for one client;
-/// gives the answer's status and body.
+/// Posts JSON to a server other than a registry, so that the binary needs only one HTTP client.
+/// Returns the response's status and body.
 ///
 /// # Errors
-/// When no whole answer comes, or one that is too long for a document.
+/// Fails if the response is incomplete or exceeds the size limit for documents.
 pub fn post(
     url: &str,
     json: &serde_json::Value,
@@ -254,7 +255,7 @@ pub fn post(
         body: Upload::bytes(json.to_string().into_bytes()),
     };
     let client = Client::new(Trust::fixed(&asked.url, tls), Proxies::default(), patience);
-    // Not as long as a registry may take for a layer.
+    // Apply an overall timeout, because the idle timeout for layer transfers is too long here.
     let answer = block_on(client.exchange(asked, &mut |_| Ok(())).or(late(patience)))?;
     Ok((answer.status().as_u16(), answer.document()?))
 }
@@ -277,7 +278,7 @@ async fn round_trip(
         .await
         .map_err(|e| broken(&e))?;
     let mut link: Link = Box::pin(async move {
-        // Its failure reaches who waits for the answer.
+        // A connection error also fails the response future or the body.
         let _ = connection.await;
     });
     let counter = Arc::clone(&asked.body.sent);
@@ -361,14 +362,14 @@ fn broken(e: &hyper::Error) -> Broken {
     }
 }
 
-/// A method as Docker's errors say it.
+/// Formats a method as in Docker's error messages, such as `Get`.
 fn verb(method: &Method) -> String {
     let (first, rest) = method.as_str().split_at(1);
     format!("{first}{}", rest.to_ascii_lowercase())
 }
 
 impl Upload {
-    /// So many bytes of a stream, which must have them.
+    /// Creates a body of `size` bytes. The stream must provide that many.
     pub(super) fn new(from: Box<dyn Read + Send>, size: u64) -> Self {
         Self {
             from: Some(from),
@@ -387,7 +388,7 @@ impl Body for Upload {
     type Data = Bytes;
     type Error = io::Error;
 
-    /// Reads where it is polled: that thread may block.
+    /// Reads synchronously, which is fine because the polling thread is allowed to block.
     fn poll_frame(
         self: Pin<&mut Self>,
         _context: &mut Context<'_>,
@@ -424,20 +425,20 @@ impl Answer {
         self.head.status
     }
 
-    /// A header's text; empty if there is none.
+    /// Returns a header's value, or an empty string if it is absent.
     pub(super) fn header(&self, name: impl hyper::header::AsHeaderName) -> &str {
         let value = self.head.headers.get(name);
         value.and_then(|value| value.to_str().ok()).unwrap_or("")
     }
 
-    /// Where the response redirects to, if it does.
+    /// Returns the redirect target, if the response is a redirect.
     pub(super) fn redirect(&self) -> Result<Option<Uri>> {
         let location = Some(self.header(LOCATION)).filter(|of| !of.is_empty());
         let location = location.filter(|_| self.status().is_redirection());
         location.map(|to| url::join(&self.url, to)).transpose()
     }
 
-    /// How long an overloaded server asks to be left alone.
+    /// Returns the `Retry-After` delay of a 429 or 503 response.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         let overloaded = [
             StatusCode::TOO_MANY_REQUESTS,
@@ -450,14 +451,14 @@ impl Answer {
         if let Ok(seconds) = value.parse() {
             return Some(Duration::from_secs(seconds));
         }
-        // A node's clock may be wrong, so a date counts from the server's own.
+        // The node's clock may be wrong, so measure from the server's `Date` header.
         let now =
             httpdate::parse_http_date(self.header(DATE)).unwrap_or_else(|_| SystemTime::now());
         let then = httpdate::parse_http_date(value).ok()?;
         Some(then.duration_since(now).unwrap_or_default())
     }
 
-    /// The whole body, if it is no longer than a document may be.
+    /// Reads the entire body, up to `DOCUMENT_BYTES_MAX`.
     pub(super) fn document(self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -482,7 +483,7 @@ impl Answer {
             let silent = || Err(io::ErrorKind::TimedOut.into());
             silence.poll(context).map(|_| silent())
         }))?;
-        // Trailers are nothing to a reader.
+        // Ignore trailers.
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 }
@@ -510,8 +511,9 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn an_upload_ends_when_nobody_wants_it_any_more() {
-        // It takes as much as fits on the way, and never answers.
+    fn a_progress_callback_error_aborts_the_upload() {
+        // This server never reads or responds, so the upload stalls once the socket buffers are
+        // full.
         let registry = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", registry.local_addr().unwrap());
         let asked = Asked {
