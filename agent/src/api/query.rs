@@ -1,13 +1,13 @@
-//! The query part of an address, read as Docker reads it.
+//! Parses URL query strings the way Docker does.
 
 use super::time::parse_timestamp;
 use crate::error::{Error, Result};
 use skep_control::model::WallTime;
 
-/// Parameters looked at; the API's longest list is images to save.
+/// Maximum parameters parsed. The longest list in the API is the images to save.
 const PARAMETERS_MAX: usize = 1024;
 
-/// Decoded parameters in the order given; a name may come more than once.
+/// Decoded parameters in their original order. Names may repeat.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Query(Vec<(String, String)>);
 
@@ -17,12 +17,12 @@ impl Query {
         Self(pairs.into_owned().take(PARAMETERS_MAX).collect())
     }
 
-    /// The first value, or the empty string.
+    /// Returns the first value, or the empty string.
     pub(super) fn text(&self, name: &str) -> &str {
         self.optional(name).unwrap_or("")
     }
 
-    /// The first value; `None` when the name is not there at all.
+    /// Returns the first value, or `None` if the parameter is absent.
     pub(super) fn optional(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
@@ -38,7 +38,7 @@ impl Query {
             .collect()
     }
 
-    /// Docker's idea of a boolean: anything but these words is true.
+    /// Parses a boolean as Docker does: true unless absent, empty, `0`, `no`, `false` or `none`.
     pub(super) fn flag(&self, name: &str) -> bool {
         self.flag_or(name, false)
     }
@@ -53,7 +53,7 @@ impl Query {
         }
     }
 
-    /// A whole number; absent and empty are `None`.
+    /// Parses an integer. Returns `None` if it is absent or empty.
     pub(super) fn number(&self, name: &str) -> Result<Option<i64>> {
         match self.text(name) {
             "" => Ok(None),
@@ -63,15 +63,15 @@ impl Query {
         }
     }
 
-    /// A number of the name, which must be there and fit.
+    /// Parses an integer that must fit in `T`. An absent parameter counts as 0.
     pub(super) fn required_number<T: TryFrom<i64>>(&self, name: &str) -> Result<T> {
         let number = self.number(name)?.unwrap_or(0);
         T::try_from(number)
             .map_err(|_| Error::invalid(format!("invalid value for {name}: {number}")))
     }
 
-    /// Seconds with an optional fraction since 1970, or RFC 3339; absent,
-    /// empty and 0 are `None`.
+    /// Parses Unix seconds with an optional fraction, or RFC 3339. Returns `None` if the parameter
+    /// is absent, empty or 0.
     pub(super) fn time(&self, name: &str) -> Result<Option<WallTime>> {
         match self.text(name) {
             "" => Ok(None),
@@ -83,7 +83,7 @@ impl Query {
         }
     }
 
-    /// The `version` of an update, that every update of a swarm object needs.
+    /// Parses the `version` parameter, which every update of a swarm object requires.
     pub(super) fn version(&self) -> Result<u64> {
         let text = self.text("version");
         text.parse().map_err(|_| {
@@ -93,8 +93,7 @@ impl Query {
     }
 }
 
-/// A path segment without its percent signs; `+` stays.
-/// A segment of a path, or a value of a query, as it is written.
+/// Percent-encodes a path segment or query value.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -130,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn booleans_as_docker_reads_them() {
+    fn parses_booleans_as_docker_does() {
         let query = Query::parse(Some("a=1&b=0&c=False&d=none&e=&f=yes&g"));
         let on = |name| query.flag(name);
         assert!(on("a") && on("f"));

@@ -1,4 +1,4 @@
-//! What Docker's API has and a node of skep's has not: each says why.
+//! Docker API routes that skep does not support. Each error explains why.
 
 use super::call::Call;
 use super::reply;
@@ -37,7 +37,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
             Err(Error::not_implemented(why))
         });
     }
-    // `docker system prune` asks for it and fails when it is refused.
+    // `docker system prune` calls this route and fails if it returns an error.
     router.post("/build/prune", |_| async {
         Ok(reply::json(
             &json!({ "CachesDeleted": null, "SpaceReclaimed": 0 }),

@@ -1,8 +1,7 @@
-//! Answers: status, headers and a body, whole or flowing.
+//! HTTP responses with a buffered or streaming body.
 //!
-//! Invariant: a flowing body is pulled: the next piece is asked for when the
-//! socket has taken the one before, so a slow client holds back its own source
-//! and costs no memory.
+//! Invariant: the next chunk of a streaming body is requested only after the socket has accepted
+//! the previous one. A slow client therefore stalls its own source, and memory use does not grow.
 
 use crate::error::{Error, Kind};
 use hyper::body::{Bytes, Frame, SizeHint};
@@ -59,7 +58,7 @@ impl hyper::body::Body for Body {
     }
 }
 
-/// No body: 204, or what is asked.
+/// Returns a response with the given status and no body.
 pub(super) fn empty(status: StatusCode) -> Reply {
     let mut reply = Response::new(Body::Whole(None));
     *reply.status_mut() = status;
@@ -74,12 +73,12 @@ pub(super) fn text(text: impl Into<String>) -> Reply {
     whole(StatusCode::OK, TEXT, text.into().into_bytes())
 }
 
-/// 200 with a value.
+/// Returns 200 with a JSON body.
 pub(super) fn json(value: &impl Serialize) -> Reply {
     json_with(StatusCode::OK, value)
 }
 
-/// 200 with a JSON array. A long one is made piece by piece as the client reads it.
+/// Returns 200 with a JSON array. A long array is serialized in chunks as the client reads it.
 pub(super) fn json_list<I>(items: I) -> Reply
 where
     I: Iterator<Item = Value> + Send + 'static,
@@ -115,7 +114,7 @@ where
     }
 }
 
-/// 201 with a value.
+/// Returns 201 with a JSON body.
 pub(super) fn created(value: &impl Serialize) -> Reply {
     json_with(StatusCode::CREATED, value)
 }
@@ -124,7 +123,7 @@ pub(super) fn json_with(status: StatusCode, value: &impl Serialize) -> Reply {
     whole(status, JSON, line(value))
 }
 
-/// A value a line; a failure becomes Docker's last line,
+/// Streams one JSON value per line. An error becomes Docker's final line,
 /// `{"errorDetail":{"message":…},"error":…}`.
 pub(super) fn ndjson<T, S>(values: S) -> Reply
 where
@@ -142,8 +141,8 @@ where
     )
 }
 
-/// A tar stream; a failure on the way cuts the connection, so that the client
-/// cannot take the part for the whole.
+/// Streams a tar archive. An error aborts the connection, so that the client cannot mistake a
+/// truncated archive for a complete one.
 pub(super) fn tar<S>(pieces: S) -> Reply
 where
     S: Stream<Item = Result<Vec<u8>, Error>> + Send + 'static,
@@ -151,7 +150,7 @@ where
     flowing(TAR, pieces)
 }
 
-/// 200 with a body that comes as it is made.
+/// Returns 200 with a streaming body.
 pub(super) fn flowing<S>(content_type: &'static str, pieces: S) -> Reply
 where
     S: Stream<Item = Result<Vec<u8>, Error>> + Send + 'static,
@@ -160,7 +159,7 @@ where
     with_type(Response::new(Body::Flowing(Box::pin(pieces))), content_type)
 }
 
-/// Docker's `{"message": …}` under the right status.
+/// Returns Docker's `{"message": …}` with the status for the error's kind.
 pub(super) fn failure(error: &Error) -> Reply {
     let status = status(error.kind);
     if status == StatusCode::NOT_MODIFIED {
@@ -183,16 +182,16 @@ pub(super) fn status(kind: Kind) -> StatusCode {
     }
 }
 
-/// JSON and a line feed, as Go's encoder writes it.
+/// Serializes a value with a trailing newline, like Go's encoder.
 pub(super) fn line(value: &impl Serialize) -> Vec<u8> {
-    // Only maps with keys that are no strings can fail; there are none.
+    // Serialization fails only for maps with non-string keys, and there are none.
     let mut bytes = serde_json::to_vec(value)
         .unwrap_or_else(|e| json!({"message": e.to_string()}).to_string().into_bytes());
     bytes.push(b'\n');
     bytes
 }
 
-/// The object without its empty members, for Go's `omitempty`.
+/// Removes the named members if they are empty, like Go's `omitempty`.
 pub(super) fn omit_empty(mut object: Value, names: &[&str]) -> Value {
     if let Value::Object(members) = &mut object {
         members.retain(|name, value| !names.contains(&name.as_str()) || !is_empty(value));
@@ -200,7 +199,7 @@ pub(super) fn omit_empty(mut object: Value, names: &[&str]) -> Value {
     object
 }
 
-/// The object with null for its empty members, for Go's nil lists and maps.
+/// Sets the named members to null if they are empty, like Go's nil slices and maps.
 pub(super) fn null_empty(mut object: Value, names: &[&str]) -> Value {
     for name in names {
         if let Some(member) = object.get_mut(*name).filter(|member| is_empty(member)) {
@@ -210,7 +209,7 @@ pub(super) fn null_empty(mut object: Value, names: &[&str]) -> Value {
     object
 }
 
-/// What Go's `omitempty` leaves out.
+/// Returns true for values that Go's `omitempty` omits.
 pub(super) fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -240,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_has_dockers_shape() {
+    fn an_error_response_has_dockers_format() {
         let reply = failure(&Error::not_found("No such container: x"));
         assert_eq!(reply.status(), 404);
         let Body::Whole(Some(bytes)) = reply.into_body() else {
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn empties_are_left_out_where_named() {
+    fn omit_empty_removes_only_the_named_members() {
         let object = json!({"A": "", "B": 0, "C": [], "D": ""});
         assert_eq!(omit_empty(object, &["A", "B", "C"]), json!({"D": ""}));
     }

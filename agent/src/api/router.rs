@@ -1,12 +1,9 @@
-//! From a method and a path to the function that answers.
+//! Maps a method and path to a handler and to the node that must run it. An unknown path or method
+//! yields Docker's `page not found`.
 //!
-//! Owns the table of routes, with the place where each is answered. Invariant: a path that is in no route, and a
-//! method that its route does not have, are Docker's `page not found`. Knows
-//! nothing of what the handlers do.
-//!
-//! Patterns: `/containers/{id}/json` takes one segment, `/images/{name...}/json`
-//! one or more (image names contain slashes). Of several matching routes the
-//! one with more literal segments wins, so order does not matter.
+//! In patterns, `/containers/{id}/json` captures one segment and `/images/{name...}/json` one or
+//! more, because image names contain slashes. If several routes match, the one with the most
+//! literal segments wins, so registration order does not matter.
 
 use super::call::{Call, Params};
 use super::reply::Reply;
@@ -15,34 +12,32 @@ use hyper::Method;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Segments of a path that are looked at; no route is near it, and image names
-/// have at most a handful.
+/// Maximum path segments considered. Routes and image names have far fewer.
 const SEGMENTS_MAX: usize = 64;
 
 type Answer = Pin<Box<dyn Future<Output = Result<Reply>> + Send>>;
 pub(super) type Handler<B> = Arc<dyn Fn(Call<B>) -> Answer + Send + Sync>;
 
-/// Where a route's requests are answered.
+/// The node that handles a route's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// On the node that was asked, and not for other nodes.
+    /// The receiving node. Requests from other nodes are rejected.
     Here,
-    /// On the node that was asked, also when another node asks: the handler
-    /// looks at who does.
+    /// The receiving node, also for requests from other nodes. The handler checks the origin.
     Each,
-    /// On the swarm's leader.
+    /// The swarm's leader.
     Leader,
-    /// On the node that has the container or task `{id}`; this one first.
+    /// The node that has container or task `{id}`. The receiving node is checked first.
     Container,
-    /// The same, and what it makes is an exec, to be found there again.
+    /// Like `Container`, but records the node of the new exec for later requests.
     NewExec,
-    /// On the node where the exec `{id}` was made.
+    /// The node on which exec `{id}` was created.
     Exec,
 }
 
 pub(super) struct Router<B> {
     routes: Vec<Route<B>>,
-    /// Of the routes that are added now.
+    /// Applied to the routes added next.
     place: Place,
 }
 
@@ -54,7 +49,7 @@ struct Route<B> {
     handler: Handler<B>,
 }
 
-/// Who answers a request.
+/// A matched route.
 pub(super) struct Found<B> {
     pub(super) handler: Handler<B>,
     pub(super) pattern: &'static str,
@@ -77,7 +72,7 @@ impl<B> Router<B> {
         }
     }
 
-    /// Adds routes that are answered at `place`; outside of this it is `Here`.
+    /// Adds routes that are handled at `place`. The default for other routes is `Here`.
     pub(super) fn at(&mut self, place: Place, add: impl FnOnce(&mut Self)) {
         let before = std::mem::replace(&mut self.place, place);
         add(self);
@@ -123,7 +118,7 @@ impl<B> Router<B> {
         });
     }
 
-    /// `path` without the version, still percent-encoded.
+    /// Finds the route for `path`, which has no version prefix and is still percent-encoded.
     pub(super) fn find(&self, method: &Method, path: &str) -> Option<Found<B>> {
         let segments: Vec<String> = path
             .split('/')

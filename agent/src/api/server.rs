@@ -1,8 +1,7 @@
-//! Sockets, connections and the way from a request to its handler.
+//! API listeners, connection limits and request dispatch.
 //!
-//! Owns the listeners and every limit on connections. Invariant: a handler
-//! that changes something runs to its end even when its client goes away; a
-//! body that flows ends when its client goes away. Knows nothing of resources.
+//! Invariant: a handler runs to completion even if its client disconnects. A streaming response
+//! ends when its client disconnects.
 
 use super::admission::{CONNECTIONS_MAX, FAR_CONNECTIONS_MAX, Overflow, Places};
 use super::body::RequestBody;
@@ -35,19 +34,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Docker's port for an encrypted API.
+/// Docker's port for the API over TLS.
 const TLS_PORT: u16 = 2376;
-/// From a connection's last answer, or its begin, to the end of the next
-/// request's head: slow and idle clients are cut off. Go's clients keep idle
-/// connections for 90 s at most.
+/// Timeout from the start of a connection, or its last response, to the end of the next request
+/// head. Disconnects slow and idle clients. Go's clients keep idle connections for at most 90 s.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Bytes of a request's head, and of what is read ahead.
+/// Maximum size of a request head and of the read buffer.
 pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
-/// Answers under way get so long at shutdown.
+/// How long in-flight responses may take to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
-/// Pause after a failed accept (no descriptors left), so as not to spin.
+/// Delay after a failed accept (such as running out of descriptors), to avoid a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Who may use the socket beside its owner, where the group exists.
+/// Group that may use the socket in addition to its owner, if the group exists.
 const SOCKET_GROUP: &str = "docker";
 
 /// Bound sockets, not yet served.
@@ -56,13 +54,13 @@ pub(crate) struct Server {
 }
 
 struct Socket {
-    /// As it was asked for.
+    /// The address as configured.
     host: String,
     listener: Listener,
 }
 
 enum Listener {
-    /// With the file that goes when it is no longer served.
+    /// The path, if any, is unlinked when the listener stops.
     Unix(UnixListener, Option<PathBuf>),
     Tls(tls::Listener),
 }
@@ -77,8 +75,8 @@ impl Listener {
 }
 
 impl Server {
-    /// Binds every address: `unix://PATH`, replacing sockets that nobody serves
-    /// any more, and `tcp://IP:PORT`, which needs `files`.
+    /// Binds every address. `unix://PATH` replaces a stale socket, and `tcp://IP:PORT` requires the
+    /// TLS `files`.
     pub(crate) fn bind(hosts: &[String], files: Option<&Files>) -> Result<Self> {
         let sockets = hosts.iter().map(|host| bind(host, files));
         Ok(Self {
@@ -86,7 +84,7 @@ impl Server {
         })
     }
 
-    /// Where its unix sockets are.
+    /// Returns the paths of the server's Unix sockets.
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
         let path = |socket: &Socket| match &socket.listener {
             Listener::Unix(_, path) => path.clone(),
@@ -95,7 +93,7 @@ impl Server {
         self.sockets.iter().filter_map(path).collect()
     }
 
-    /// Will serve these as well, whose files are others' business.
+    /// Adds listeners whose socket files are managed elsewhere.
     pub(crate) fn add(&mut self, listeners: Vec<std::os::unix::net::UnixListener>) -> Result<()> {
         for listener in listeners {
             self.sockets.push(Socket {
@@ -106,8 +104,8 @@ impl Server {
         Ok(())
     }
 
-    /// Serves the sockets and what `peers` brings until `stop` closes or
-    /// delivers, then lets answers under way end.
+    /// Serves the sockets and the streams from `peers` until `stop` receives a value or closes.
+    /// Then gives in-flight responses time to finish.
     pub(crate) async fn run<B: Backend>(self, node: B, peers: PeerStreams, stop: Receiver<()>) {
         let app = Arc::new(App {
             node,
@@ -120,7 +118,7 @@ impl Server {
             .sockets
             .into_iter()
             .map(|socket| {
-                // Strangers may knock at TCP: no client here waits for their places.
+                // TCP has its own slots, so unauthenticated peers cannot starve local clients.
                 let places = match socket.listener {
                     Listener::Unix(..) => places.clone(),
                     Listener::Tls(_) => Places::new(FAR_CONNECTIONS_MAX),
@@ -133,7 +131,7 @@ impl Server {
             app.clone(),
             closed.clone(),
         )));
-        // An error is the daemon that has gone: stop as well.
+        // An error means that the daemon has exited, so stop too.
         let _ = stop.recv().await;
         drop(closing);
         for task in accepting {
@@ -171,7 +169,7 @@ fn bind(host: &str, files: Option<&Files>) -> Result<Socket> {
     })
 }
 
-/// Who reaches the API may do what root may: nobody does without a certificate.
+/// Binds a TLS listener. API access is equivalent to root, so a client certificate is required.
 fn bind_tcp(address: &str, files: Option<&Files>) -> Result<Listener> {
     let files = files.ok_or_else(|| {
         Error::invalid(
@@ -199,8 +197,8 @@ fn bind_unix(path: PathBuf) -> Result<Listener> {
             path.display()
         )));
     }
-    // Under another name until its rights are set: nobody can slip in between,
-    // and the rename replaces a stale socket at once.
+    // Bind under a temporary name until the permissions are set, so that no client connects
+    // earlier. The rename atomically replaces a stale socket.
     let fresh = path.with_extension(format!("{}.new", std::process::id()));
     let _ = std::fs::remove_file(&fresh);
     let listener = std::os::unix::net::UnixListener::bind(&fresh).map_err(place)?;
@@ -209,14 +207,14 @@ fn bind_unix(path: PathBuf) -> Result<Listener> {
         chownat(CWD, &fresh, None, Some(group), rustix::fs::AtFlags::empty())
             .map_err(|e| place(e.into()))?;
     }
-    // A container that binds the socket while none is there makes a folder of it.
+    // Bind-mounting the socket while it is missing creates a directory at its path.
     let _ = std::fs::remove_dir(&path);
     std::fs::rename(&fresh, &path).map_err(place)?;
     let listener = UnixListener::try_from(listener).map_err(place)?;
     Ok(Listener::Unix(listener, Some(path)))
 }
 
-/// The group's id in /etc/group.
+/// Looks up a group's ID in /etc/group.
 fn group_id(name: &str) -> Option<Gid> {
     let groups = std::fs::read_to_string(Path::new("/etc/group")).ok()?;
     let line = groups
@@ -258,7 +256,7 @@ async fn accept<B: Backend>(
                 .detach();
             }
             Some((Err(error), _)) => {
-                // Once, and not at each try: the journal may be on a card.
+                // Log only once, because the journal may be on an SD card.
                 if !std::mem::replace(&mut is_told, true) {
                     log::warn!("{}: accept: {error}; trying again", socket.host);
                 }
@@ -271,8 +269,8 @@ async fn accept<B: Backend>(
     }
 }
 
-/// Serves what other nodes ask. They have places of their own: nodes that wait
-/// for each other must not be kept waiting by clients.
+/// Serves requests from other nodes. They have their own connection slots, so that clients cannot
+/// block nodes that are waiting for each other.
 async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: Receiver<()>) {
     let places = Places::new(CONNECTIONS_MAX);
     loop {
@@ -305,7 +303,7 @@ async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: 
     }
 }
 
-/// `about`: what [`Asked`] takes of who asks, node or socket.
+/// Serves one connection. `about` holds the caller's node ID or socket for [`Asked`].
 async fn connection<B: Backend, S>(
     stream: S,
     origin: Origin,
@@ -332,7 +330,7 @@ async fn connection<B: Backend, S>(
             // Another node sends a ping and one request.
             .keep_alive(!is_overflow || origin.is_node())
             .max_buf_size(HEAD_BYTES_MAX)
-            // Whether a client has gone is seen at its socket.
+            // A client's disconnect is detected on its socket instead of by EOF.
             .half_close(origin == Origin::Client)
             .serve_connection(FuturesIo::new(Escaped::new(stream)), service)
             .with_upgrades()
@@ -350,7 +348,7 @@ async fn connection<B: Backend, S>(
         }
     };
     if let Err(error) = result {
-        // A client that went away: its own business, and everyday.
+        // Client disconnects are routine.
         log::debug!("connection: {error}");
     }
 }
@@ -403,12 +401,12 @@ async fn dispatch<B: Backend>(
         body: RequestBody::new(body),
         upgrade,
     };
-    // In a task of its own: hyper drops this future when the client leaves,
-    // and a half-made container would be left behind.
+    // Run the handler in its own task. hyper drops this future when the client disconnects, which
+    // could leave a half-created container.
     let (done, result) = smol::channel::bounded(1);
     crate::threads::spawn(async move {
         let reply = pass_on::answer(app.node.clone(), &app.execs, found, asked).await;
-        // Nobody waits for it any more: the client has left.
+        // Sending fails if the client has disconnected.
         let _ = done.try_send(reply);
     })
     .detach();
@@ -437,7 +435,7 @@ fn split_version(path: &str) -> (Option<&str>, &str) {
     }
 }
 
-/// The minor number, if it is one that is spoken.
+/// Returns the minor API version, or an error if the version is unsupported.
 fn checked_version(version: Option<&str>) -> Result<u16> {
     let parse = |text: &str| -> Option<(u16, u16)> {
         let (major, minor) = text.split_once('.')?;
@@ -469,7 +467,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_taken_off_the_path() {
+    fn splits_the_version_prefix_from_the_path() {
         assert_eq!(split_version("/v1.41/info"), (Some("1.41"), "/info"));
         assert_eq!(split_version("/info"), (None, "/info"));
         assert_eq!(split_version("/volumes"), (None, "/volumes"));
@@ -477,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_out_of_range_are_refused_in_dockers_words() {
+    fn rejects_unsupported_versions_with_dockers_messages() {
         assert_eq!(checked_version(Some("1.24")).unwrap(), 24);
         assert_eq!(checked_version(None).unwrap(), 51);
         let message = |text| checked_version(Some(text)).unwrap_err().message;
@@ -494,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_folder_gives_way_to_the_socket() {
+    fn the_socket_replaces_an_empty_directory() {
         let path = std::env::temp_dir().join(format!("skep-api-{}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
         let server = Server::bind(&[format!("unix://{}", path.display())], None).unwrap();
@@ -503,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn tcp_without_tls_is_refused_with_the_way_out() {
+    fn tcp_without_tls_is_rejected_with_an_ssh_hint() {
         let error = Server::bind(&["tcp://127.0.0.1:2375".into()], None)
             .err()
             .unwrap();

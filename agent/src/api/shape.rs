@@ -1,10 +1,10 @@
-//! Where Go's encoder and ours differ: what is left out when it is empty.
+//! Omits empty JSON members the way Go's encoder does.
 
 use super::reply::is_empty;
 use serde_json::Value;
 
-/// Members that Go's types keep when they are zero: no `omitempty`, or a
-/// pointer (whose absence is null here).
+/// Members that Go keeps when they are zero, because they have no `omitempty` or are pointers. An
+/// unset pointer is null here.
 const KEPT: &[&str] = &[
     "ForceUpdate",
     "Parallelism",
@@ -25,8 +25,8 @@ const KEPT: &[&str] = &[
     "SwapBytes",
     "MemorySwappiness",
 ];
-/// Members that are maps: left out when empty, where `{}` of another name is
-/// an object that says something (`Global`, `Limits`).
+/// Map members, which are omitted when empty. For other members, `{}` is meaningful (`Global`,
+/// `Limits`).
 const MAPS: &[&str] = &[
     "Labels",
     "Options",
@@ -36,8 +36,7 @@ const MAPS: &[&str] = &[
     "Annotations",
 ];
 
-/// The value without its empty members at every depth, as Go's `omitempty`
-/// leaves them out of specs.
+/// Recursively removes empty members, as Go's `omitempty` does in specs.
 pub(super) fn without_empty(value: Value) -> Value {
     match value {
         Value::Object(members) => Value::Object(
@@ -66,7 +65,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn empties_go_and_meaningful_ones_stay() {
+    fn removes_empty_members_unless_they_are_meaningful() {
         let spec = json!({
             "Mode": {"Global": {}, "Replicated": null},
             "TaskTemplate": {"ForceUpdate": 0, "Runtime": "", "Resources": {"Limits": {"NanoCPUs": 0}}},

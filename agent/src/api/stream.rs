@@ -6,19 +6,19 @@ use crate::error::Error;
 use skep_control::model::Labels;
 use smol::stream::{Stream, StreamExt};
 
-/// The frame that carries a failure; the client stops at it.
+/// Stream type of an error frame. The client stops reading at it.
 const SYSTEM_ERROR: u8 = 3;
-/// Longest line that service logs keep in one frame, in bytes. Readers take 1 MiB.
+/// Longest line that service logs keep in one frame, in bytes. Readers accept up to 1 MiB.
 const JOINED_BYTES_MAX: usize = 512 << 10;
-/// The version that names the framing in the content type.
+/// From this API version on, the content type indicates multiplexed framing.
 const MULTIPLEXED_SINCE: u16 = 42;
 
-/// Eight bytes (stream, three zeros, length in big endian), then the bytes.
+/// Prepends the 8-byte frame header: stream type, three zeros and the big-endian length.
 pub(super) fn frame(stream: StdStream, bytes: &[u8]) -> Vec<u8> {
     framed(stream as u8, bytes)
 }
 
-/// A failure in the middle of a framed stream.
+/// Encodes an error that occurs in the middle of a framed stream.
 pub(super) fn error_frame(error: &Error) -> Vec<u8> {
     framed(
         SYSTEM_ERROR,
@@ -35,7 +35,7 @@ fn framed(stream: u8, bytes: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A piece of output as it goes over the wire.
+/// Encodes an output chunk: raw for a TTY, framed otherwise.
 pub(super) fn encode(chunk: Chunk, tty: bool) -> Vec<u8> {
     if tty {
         chunk.bytes
@@ -58,11 +58,11 @@ pub(super) struct LogStyle {
     pub(super) tty: bool,
     pub(super) timestamps: bool,
     pub(super) details: bool,
-    /// Each piece of a long line has the prefix, since the reader parses frame by frame.
+    /// Repeats the prefix on each fragment of a long line, for readers that parse frame by frame.
     pub(super) prefixes_pieces: bool,
 }
 
-/// One line: `[time ][details ]text`.
+/// Formats one line as `[time ][details ]text`.
 pub(super) fn log_line(line: &LogLine, style: LogStyle) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(line.bytes.len() + 64);
     if style.timestamps {
@@ -81,7 +81,7 @@ pub(super) fn log_line(line: &LogLine, style: LogStyle) -> Vec<u8> {
     }
 }
 
-/// `k=v,k=v`, sorted, each escaped as in a query.
+/// Formats details as sorted `k=v,k=v`, with query-string escaping.
 fn details(details: &Labels) -> String {
     let escape = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
     let pairs: Vec<String> = details
@@ -91,7 +91,7 @@ fn details(details: &Labels) -> String {
     pairs.join(",")
 }
 
-/// Joins the pieces of each long line, up to [`JOINED_BYTES_MAX`].
+/// Joins the fragments of each long line, up to [`JOINED_BYTES_MAX`].
 pub(super) fn whole_lines<S>(pieces: S) -> impl Stream<Item = Result<LogLine, Error>> + Send
 where
     S: Stream<Item = Result<LogLine, Error>> + Send + 'static,
@@ -122,12 +122,12 @@ where
     })
 }
 
-/// Log lines as an answer.
+/// Streams log lines as a response.
 pub(super) fn log_reply<S>(lines: S, style: LogStyle, version: u16) -> Reply
 where
     S: Stream<Item = Result<LogLine, Error>> + Send + 'static,
 {
-    // For stdout and stderr: the last piece did not end its line.
+    // For stdout and stderr: whether the previous fragment ended without a newline.
     let mut continues = [false; 2];
     let pieces = lines.map(move |line| match line {
         Ok(line) => {

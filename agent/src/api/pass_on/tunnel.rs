@@ -1,7 +1,6 @@
-//! One request to another node's API, and its answer.
+//! Sends one HTTP request to another node's API and relays the response.
 //!
-//! Invariant: an answer that nobody reads any more takes its connection with
-//! it, so that the other node stops as well.
+//! Invariant: dropping a response closes its connection, so the other node stops too.
 
 use crate::api::body::RequestBody;
 use crate::api::call::{self, JSON_BYTES_MAX};
@@ -24,13 +23,13 @@ use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use smol_hyper::rt::FuturesIo;
 use std::time::Duration;
 
-/// Headers that are of one connection, not of the request.
+/// Hop-by-hop headers, which are not forwarded.
 const HOP_BY_HOP: [HeaderName; 6] = [CONNECTION, EXPECT, TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
 const KEEP_ALIVE: &str = "keep-alive";
-/// Bytes that go one way of a connection at a time.
+/// Buffer size for each direction of a relayed connection.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// How the other node is asked.
+/// The head of a request to another node.
 #[derive(Clone, Debug)]
 pub(super) struct Head {
     pub(super) method: Method,
@@ -39,7 +38,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// A request of this node's own.
+    /// Creates a head for a request that originates on this node.
     pub(super) fn new(method: Method, uri: &str) -> Result<Self> {
         Ok(Self {
             method,
@@ -50,7 +49,7 @@ impl Head {
         })
     }
 
-    /// With `upgrade` the other node's connection may change hands too.
+    /// Builds the request. With `upgrade`, the `Upgrade` header is forwarded too.
     fn request(&self, body: Body, upgrade: bool) -> Request<Body> {
         let is_whole = matches!(body, Body::Whole(_));
         let mut request = Request::new(body);
@@ -59,7 +58,7 @@ impl Head {
         let headers = request.headers_mut();
         *headers = end_to_end(&self.headers);
         if is_whole {
-            // Said again of what is sent.
+            // hyper sets it again from the body.
             headers.remove(CONTENT_LENGTH);
         }
         headers
@@ -82,12 +81,12 @@ fn end_to_end(headers: &HeaderMap) -> HeaderMap {
     kept
 }
 
-/// A body in memory as one to send.
+/// Wraps buffered bytes as an outgoing body.
 pub(super) fn whole(bytes: Bytes) -> Body {
     Body::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
 }
 
-/// A client's body as it comes.
+/// Wraps a client's body as a streaming outgoing body.
 pub(super) fn flowing(body: RequestBody) -> Body {
     Body::Flowing(Box::pin(smol::stream::unfold(body, |mut body| async {
         let piece = call::next_piece(&mut body).await?;
@@ -96,11 +95,11 @@ pub(super) fn flowing(body: RequestBody) -> Body {
     })))
 }
 
-/// Why there is no answer.
+/// Why a request got no response.
 pub(super) enum Failed {
-    /// Nothing was sent.
+    /// The request was not sent.
     Unreached(Error),
-    /// What was sent may have been done.
+    /// The request was sent and may have taken effect.
     Lost(Error),
 }
 
@@ -111,14 +110,13 @@ impl From<Failed> for Error {
     }
 }
 
-/// An answer's head, and the connection that the rest comes over.
+/// A response and the connection that delivers its body.
 pub(in crate::api) struct Answered {
     response: Response<Incoming>,
     connection: Task<()>,
 }
 
-/// Asks, and waits for the answer's head; for at most `patience`, if there is
-/// a limit at all.
+/// Sends a request and waits for the response head, for at most `patience` if that is set.
 pub(super) async fn ask<B: Backend>(
     node: &B,
     to: &Contact,
@@ -162,7 +160,7 @@ pub(super) async fn ask<B: Backend>(
     })
 }
 
-/// Makes one round trip without any effect. Any answer will do.
+/// Makes one round trip without side effects. Any response counts as success.
 async fn ping(sender: &mut http1::SendRequest<Body>) -> hyper::Result<()> {
     let head = Head {
         method: Method::HEAD,
@@ -175,7 +173,7 @@ async fn ping(sender: &mut http1::SendRequest<Body>) -> hyper::Result<()> {
     sender.ready().await
 }
 
-/// Passes a client's request on; `body` goes with it.
+/// Forwards a client's request with `body`.
 pub(super) async fn pass<B: Backend>(
     node: &B,
     to: &Contact,
@@ -188,10 +186,10 @@ pub(super) async fn pass<B: Backend>(
     Ok(answered.into_reply(upgrade))
 }
 
-/// The same for a request of which everything is known: it can be sent again.
+/// Sends a fully buffered request, which the caller can retry.
 ///
-/// A write follows a ping on the same stream. A leader that is dead or stalled then
-/// fails the ping, which can be retried at the next one, and never gets the write.
+/// A write is preceded by a ping on the same stream. A dead or stalled leader fails the ping and
+/// never receives the write, so it is safe to retry on the next leader.
 pub(super) async fn send<B: Backend>(
     node: &B,
     to: &Contact,
@@ -203,8 +201,7 @@ pub(super) async fn send<B: Backend>(
     ask(node, to, request, Some(patience), !head.method.is_safe()).await
 }
 
-/// Gets something of another node in this node's own name, for at most
-/// `patience` until the answer's head.
+/// Sends this node's own GET to another node. `patience` is the timeout for the response head.
 pub(in crate::api) async fn get<B: Backend>(
     node: &B,
     from: &Contact,
@@ -224,8 +221,8 @@ impl Answered {
         self.response.headers().contains_key(name)
     }
 
-    /// The answer as this node's own; with the client's connection when that
-    /// one may change hands.
+    /// Converts the response into this node's reply. On 101, relays the client's upgraded
+    /// connection.
     pub(in crate::api) fn into_reply(self, upgrade: Option<OnUpgrade>) -> Reply {
         if self.status() == StatusCode::SWITCHING_PROTOCOLS {
             return match upgrade {
@@ -267,7 +264,7 @@ impl Answered {
         reply
     }
 
-    /// The whole answer, if it is one; the other node's refusal otherwise.
+    /// Returns the body of a successful response, or else the other node's error.
     pub(in crate::api) async fn into_bytes(self) -> Result<Vec<u8>> {
         let status = self.status();
         let mut body = RequestBody::new(self.response.into_body());
@@ -279,7 +276,7 @@ impl Answered {
         }
     }
 
-    /// The body as it comes, of an answer that is one.
+    /// Streams the body of a successful response, or else returns the other node's error.
     pub(in crate::api) async fn into_stream(self) -> Result<smol::stream::Boxed<Result<Bytes>>> {
         if !self.status().is_success() {
             return match self.into_bytes().await {
@@ -292,7 +289,7 @@ impl Answered {
     }
 }
 
-/// The other end's words under the other end's status.
+/// Converts another node's error response to an error with the same message and kind.
 fn refusal(status: StatusCode, body: &[u8]) -> Error {
     let told = serde_json::from_slice::<serde_json::Value>(body).ok();
     let message = told.as_ref().and_then(|told| told.get("message")?.as_str());
@@ -326,8 +323,8 @@ fn pieces(
     })
 }
 
-/// Bytes both ways. The client's end of input is passed on and is no end; the
-/// end of the other node's output is one.
+/// Copies data in both directions. The client's EOF is forwarded, and only the other node's EOF
+/// ends the relay.
 async fn relay<C, N>(client: C, node: N)
 where
     C: AsyncRead + AsyncWrite + Unpin,
@@ -351,7 +348,7 @@ async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(mut from: R, to: &mut
     let mut buffer = vec![0; PIECE_BYTES];
     while let Ok(count) = from.read(&mut buffer).await {
         let piece = buffer.get(..count).unwrap_or_default();
-        // Flushed each time: somebody types at one end.
+        // Flush every chunk, because the session may be interactive.
         if piece.is_empty() || to.write_all(piece).await.is_err() || to.flush().await.is_err() {
             break;
         }

@@ -1,4 +1,4 @@
-//! `/swarm`: the cluster as a whole, coming and going.
+//! The `/swarm` routes: init, join, leave, inspect, update and unlock.
 
 use super::{add_meta, read, value_of};
 use crate::api::call::Call;
@@ -37,7 +37,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::json(&value))
 }
 
-/// The cluster without its tokens: `Swarm.Cluster` of `info`, with counts.
+/// Returns `Swarm.Cluster` for `info`, without the join tokens, and the node and manager counts.
 pub(in crate::api) async fn summary<B: Backend>(node: &B) -> Option<(Value, usize, usize)> {
     let (cluster, nodes, managers) = node
         .view(|view| {
@@ -65,7 +65,7 @@ fn cluster_json(cluster: &Cluster, tls: &TlsDescription) -> Value {
     value
 }
 
-/// Never with the CA's key.
+/// Returns the spec's JSON without the CA's signing key and certificate.
 fn spec_json(spec: &ClusterSpec) -> Value {
     let mut value = value_of(spec);
     if let Some(ca) = value.get_mut("CAConfig") {
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cas_key_stays_inside() {
+    fn cluster_json_omits_the_ca_key_and_tokens() {
         let mut cluster = Cluster {
             id: "c1".into(),
             ..Cluster::default()

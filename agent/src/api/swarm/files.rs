@@ -1,4 +1,5 @@
-//! `/secrets` and `/configs`: alike, but that nobody reads a secret back.
+//! The `/secrets` and `/configs` routes. They are identical, except that a secret's data is never
+//! returned.
 
 use super::{add_meta, read};
 use crate::api::call::Call;

@@ -1,4 +1,4 @@
-//! Nodes that pass on and nodes that answer, in one process.
+//! Tests request forwarding between stub nodes in one process.
 
 mod stub;
 
@@ -11,7 +11,7 @@ use stub::{Door, Street, Stub, ask, connect, contact, say};
 const PRUNE: &str = "POST /v1.51/skep/v1/nodes/prune";
 const NO_LEADER: &str = "The swarm does not have a leader.";
 
-/// A node that asks, and one that leads.
+/// Returns a forwarding node and its leader.
 fn two() -> (Street, Stub, Stub) {
     let street = Street::default();
     let one = Stub::new(&street, "n1", Leadership::At(contact("n2")));
@@ -21,7 +21,7 @@ fn two() -> (Street, Stub, Stub) {
 }
 
 #[test]
-fn the_leaders_answer_is_the_answer() {
+fn the_leaders_response_is_relayed_to_the_client() {
     smol::future::block_on(async {
         let (_, one, two) = two();
         let socket = one.serve();
@@ -43,7 +43,7 @@ fn the_leaders_answer_is_the_answer() {
 }
 
 #[test]
-fn who_has_said_all_gets_the_answer() {
+fn a_half_closed_client_gets_the_response() {
     smol::future::block_on(async {
         let (_, one, _two) = two();
         let mut client = connect(&one.serve()).await;
@@ -57,7 +57,7 @@ fn who_has_said_all_gets_the_answer() {
 }
 
 #[test]
-fn a_body_that_is_not_json_is_refused_by_who_reads_it() {
+fn invalid_json_is_rejected_by_the_leader() {
     smol::future::block_on(async {
         let (_, one, _two) = two();
         let refused = ask(&one.serve(), "POST /services/create", "{").await;
@@ -69,10 +69,10 @@ fn a_body_that_is_not_json_is_refused_by_who_reads_it() {
 }
 
 #[test]
-fn nothing_is_passed_on_twice() {
+fn a_request_is_never_forwarded_twice() {
     smol::future::block_on(async {
         let (street, one, two) = two();
-        // They believe each other to lead.
+        // Each node considers the other to be the leader.
         two.said().leader = Some(Leadership::At(contact("n1")));
         let refused = ask(&one.serve(), PRUNE, "").await;
         assert!(
@@ -85,7 +85,7 @@ fn nothing_is_passed_on_twice() {
 }
 
 #[test]
-fn a_change_of_leaders_is_waited_for() {
+fn a_request_waits_for_a_leader_change() {
     smol::future::block_on(async {
         let (street, one, two) = two();
         two.said().leader = Some(Leadership::Unknown);
@@ -118,7 +118,7 @@ fn a_write_that_a_dead_leader_never_got_goes_to_the_next_one() {
 }
 
 #[test]
-fn what_may_have_been_done_is_not_done_again() {
+fn a_write_with_an_unknown_outcome_is_not_retried() {
     smol::future::block_on(async {
         let (street, one, two) = two();
         street.lock().unwrap().insert("n2".into(), Door::Cut);
@@ -128,7 +128,7 @@ fn what_may_have_been_done_is_not_done_again() {
             lost.starts_with("HTTP/1.1 503") && lost.contains("look before you ask again"),
             "{lost}"
         );
-        // A read is asked of the next leader.
+        // A read is retried on the next leader.
         let elected = async {
             smol::Timer::after(Duration::from_millis(20)).await;
             two.serve();
@@ -139,7 +139,7 @@ fn what_may_have_been_done_is_not_done_again() {
 }
 
 #[test]
-fn a_leader_that_cannot_be_sure_does_not_answer_reads() {
+fn a_leader_without_quorum_does_not_serve_reads() {
     smol::future::block_on(async {
         let (_, one, two) = two();
         two.said().has_quorum = false;
@@ -155,14 +155,14 @@ fn a_leader_that_cannot_be_sure_does_not_answer_reads() {
             began.elapsed() < Duration::from_secs(20),
             "nobody waits for ever"
         );
-        // What is the node's own goes on.
+        // Node-local routes keep working.
         let own = ask(&one.serve(), "GET /_ping", "").await;
         assert!(own.starts_with("HTTP/1.1 200"), "{own}");
     });
 }
 
 #[test]
-fn another_node_gets_only_what_is_the_swarms() {
+fn peers_may_use_only_the_swarm_routes_that_their_access_allows() {
     smol::future::block_on(async {
         let (street, _, two) = two();
         let Some(Door::Open(door)) = street.lock().unwrap().get("n2").cloned() else {
@@ -172,7 +172,7 @@ fn another_node_gets_only_what_is_the_swarms() {
             ("POST /containers/create", "403", false),
             ("DELETE /containers/web.1", "403", false),
             ("POST /swarm/leave?force=1", "403", false),
-            // A worker's, where its clients are refused.
+            // Requests from a worker with access `none`.
             ("POST /skep/v1/nodes/prune", "403", true),
             ("GET /v1.51/swarm", "403", true),
             ("POST /containers/web.1/exec", "403", true),
@@ -203,7 +203,7 @@ fn another_node_gets_only_what_is_the_swarms() {
 }
 
 #[test]
-fn a_task_is_found_by_asking_the_leader_where_it_is() {
+fn a_task_request_goes_to_the_node_that_the_leader_reports() {
     smol::future::block_on(async {
         let (street, one, two) = two();
         let three = Stub::new(&street, "n3", Leadership::At(contact("n2")));
@@ -240,7 +240,7 @@ fn a_task_is_found_by_asking_the_leader_where_it_is() {
 }
 
 #[test]
-fn a_body_flows_to_the_other_node() {
+fn a_request_body_is_streamed_to_the_other_node() {
     smol::future::block_on(async {
         let (_, one, two) = two();
         two.said().containers.push("web.1".into());
@@ -268,7 +268,7 @@ fn a_body_flows_to_the_other_node() {
 }
 
 #[test]
-fn a_connection_changes_hands_on_another_node() {
+fn an_upgraded_connection_is_relayed_to_the_other_node() {
     smol::future::block_on(async {
         let (_, one, two) = two();
         two.said().containers.push("web.1".into());
@@ -308,7 +308,7 @@ fn a_connection_changes_hands_on_another_node() {
             stream.read_exact(&mut back).await.unwrap();
             assert_eq!(back, word.as_bytes());
         }
-        // The end of input is passed on, and the last words come back.
+        // EOF is forwarded, and the remaining output still arrives.
         stream.close().await.unwrap();
         let mut rest = String::new();
         stream.read_to_string(&mut rest).await.unwrap();

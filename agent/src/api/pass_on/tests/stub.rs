@@ -1,5 +1,5 @@
-//! A node made for tests: it believes what it is told, has the containers it
-//! is given, and reaches others over socket pairs.
+//! A stub node for tests. The test sets its leader and containers, and it connects to other stubs
+//! over socket pairs.
 
 use crate::api::Server;
 use crate::backend::*;
@@ -18,16 +18,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Nodes by address; they find each other here.
+/// The simulated network: each node's listener, by node name.
 pub(super) type Street = Arc<Mutex<BTreeMap<String, Door>>>;
 
-/// What happens to who dials.
+/// How a node behaves when it is dialed.
 #[derive(Clone)]
 pub(super) enum Door {
     Open(Sender<PeerStream>),
-    /// Takes what is sent and says nothing.
+    /// Responds to the ping, then reads the request and closes the connection.
     Cut,
-    /// Answers not even a ping.
+    /// Closes the connection without responding even to a ping.
     Dead,
 }
 
@@ -40,7 +40,7 @@ struct Inner {
     pub(super) said: Mutex<Said>,
 }
 
-/// What it believes, has, and was asked.
+/// The stub's configured state and the operations that it has performed.
 #[derive(Default)]
 pub(super) struct Said {
     pub(super) leader: Option<Leadership>,
@@ -80,7 +80,7 @@ impl Stub {
         self.said().done.push(what);
     }
 
-    /// Serves other nodes, and clients at a socket whose path it returns.
+    /// Starts serving peers and clients. Returns the path of the client socket.
     pub(super) fn serve(&self) -> PathBuf {
         let (to, peers) = bounded(8);
         let door = Door::Open(to);
@@ -95,14 +95,14 @@ impl Stub {
         let path = folder.join(format!("{number}.sock"));
         let server = Server::bind(&[format!("unix://{}", path.display())], None).unwrap();
         let (stop, stopped) = bounded(1);
-        // For as long as the test's process.
+        // Keep the server running until the test process exits.
         std::mem::forget(stop);
         crate::threads::spawn(server.run(self.clone(), peers, stopped)).detach();
         path
     }
 }
 
-/// What these tests never ask.
+/// Returns the error for operations that these tests do not use.
 fn unasked<T>() -> Result<T> {
     Err(Error::not_implemented("not in these tests"))
 }
@@ -239,7 +239,7 @@ impl Backend for Stub {
             false => Err(Error::not_found(format!("No such exec instance: {exec}"))),
         }
     }
-    /// Says back what it hears, and goodbye when it hears no more.
+    /// Echoes its input and writes `bye` at EOF.
     async fn exec_start(&self, _exec: &str, _start: ExecStart) -> Result<Attached> {
         let (input, ear) = UnixStream::pair()?;
         let heard = smol::stream::unfold(Some(ear), |ear| async {
@@ -423,7 +423,7 @@ impl Backend for Stub {
     }
 }
 
-/// What a client sends in one piece, and everything that comes back.
+/// Sends raw bytes and returns the whole response.
 pub(super) async fn say(socket: &PathBuf, bytes: &[u8]) -> String {
     let mut stream = connect(socket).await;
     stream.write_all(bytes).await.unwrap();
@@ -436,7 +436,7 @@ pub(super) async fn connect(socket: &PathBuf) -> UnixStream {
     UnixStream::connect(socket).await.unwrap()
 }
 
-/// The same for a request without a body, or with this one.
+/// Sends a request with a JSON body, which may be empty, and returns the whole response.
 pub(super) async fn ask(socket: &PathBuf, line: &str, body: &str) -> String {
     let length = body.len();
     let head = format!(
