@@ -1,11 +1,11 @@
-//! Another root certificate while some are away: they come back by themselves.
+//! Checks that nodes that were offline during a root CA rotation rejoin automatically.
 
 use skep_tests::{Cluster, until};
 
-/// One manager and one worker are off while the root is rotated, twice: they
-/// have never heard of the authority that everybody they meet is of.
+/// One manager and one worker are offline during two rotations, so they do not know the CA that
+/// issued their peers' certificates.
 #[test]
-fn who_was_off_while_the_root_was_rotated_comes_back() {
+fn nodes_offline_during_root_rotations_rejoin() {
     let mut cluster = Cluster::of(3, 2);
     let ids: Vec<String> = (0..5).map(|number| cluster.id_of(number)).collect();
     let before = root(&cluster, 0);
@@ -23,7 +23,8 @@ fn who_was_off_while_the_root_was_rotated_comes_back() {
         });
         has_new_root(&cluster, &there);
     }
-    // What it shows beside its certificate it has kept.
+    // Restart the leader to check that it has persisted the cross-signed certificates that it
+    // presents with its own.
     let again = cluster.leader_but(&[manager]);
     cluster[again].stop_agent();
     cluster[again].start_agent();
@@ -51,7 +52,7 @@ fn root(cluster: &Cluster, number: usize) -> String {
     cluster[number].docker(&["swarm", "ca"]).ok().to_owned()
 }
 
-/// Waits until exactly these have a certificate of the authority of now.
+/// Waits until exactly these nodes have a certificate from the current root CA.
 pub(crate) fn has_new_root(cluster: &Cluster, numbers: &[usize]) {
     let names = numbers.iter().map(|number| cluster[*number].hostname());
     let wanted: Vec<&str> = names.collect();

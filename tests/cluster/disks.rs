@@ -1,4 +1,4 @@
-//! Disks that are full, read-only, missing or worn by a crash loop.
+//! Tests full, read-only and missing disks, and the backoff that limits a crash loop's writes.
 
 use skep_tests::{Board, Lan, run, until};
 use std::fs;
@@ -30,7 +30,7 @@ fn manager_on_card() -> (Board, String) {
 }
 
 #[test]
-fn the_agent_starts_on_a_disk_without_blocks_and_inodes_and_frees_space() {
+fn agent_starts_and_frees_space_with_no_free_blocks_or_inodes() {
     let (mut board, _) = manager_on_card();
     board.load("web1");
     board
@@ -50,7 +50,7 @@ fn the_agent_starts_on_a_disk_without_blocks_and_inodes_and_frees_space() {
         ])
         .ok();
     board.kill_agent();
-    // Whatever the agent frees at its start is taken at once.
+    // Refill the disk each time, to use up whatever the agent frees at startup.
     let fill = format!(
         "cd {}; mkdir -p filler; cd filler; for size in 64k 1k; do \
          dd if=/dev/zero of=blocks oflag=append conv=notrunc bs=$size 2>/dev/null || true; done; \
@@ -74,7 +74,7 @@ fn the_agent_starts_on_a_disk_without_blocks_and_inodes_and_frees_space() {
 }
 
 #[test]
-fn a_disk_that_became_read_only_is_named_by_info_and_doctor() {
+fn info_and_doctor_report_a_disk_that_became_read_only() {
     let (mut board, device) = manager_on_card();
     assert!(!board.skep(&["doctor"]).out.contains("read-only"));
     fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "test").unwrap();
@@ -115,7 +115,7 @@ fn a_missing_mount_source_is_never_created() {
 }
 
 #[test]
-fn a_container_waits_for_its_late_disk() {
+fn container_waits_for_its_bind_source_to_be_mounted() {
     let mut board = Board::start("one");
     board.load("busybox");
     let point = board.folder().join("nas");
@@ -163,7 +163,7 @@ fn a_container_waits_for_its_late_disk() {
 }
 
 #[test]
-fn a_read_only_bind_is_read_only_below_other_mounts() {
+fn read_only_bind_mount_covers_submounts() {
     let board = Board::start("one");
     board.load("busybox");
     let media = board.folder().join("media").display().to_string();

@@ -1,4 +1,4 @@
-//! An authority whose key no board has: a real CFSSL signs for the swarm.
+//! Tests external CAs. A real CFSSL server signs for the swarm, and no node has the CA key.
 
 use crate::crossing::has_new_root;
 use skep_tests::{Beside, Board, Cluster, root, run_for, until};
@@ -6,15 +6,16 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-/// Packages are fetched.
+/// Timeout for downloading the CFSSL package.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Ports of a server that signs well, of one that signs for servers only, and of none.
+/// Ports of a correct CFSSL server, of one that omits the client auth usage, and one with no
+/// server.
 const PORTS: [u16; 3] = [8888, 8889, 8890];
 const USAGES: [&str; 3] = ["digital signature", "server auth", "client auth"];
 
-/// Brings CFSSL, an authority and a server's certificate of it to a board.
+/// Installs CFSSL on a node and creates a CA and a server certificate.
 fn prepare(office: &Board, swarms_root: &str) {
-    // Debian 12's is older than Ed25519.
+    // Debian 12's CFSSL does not support Ed25519.
     let script = r#"
         SUITE=trixie "$0/cross/debian" "$(dpkg --print-architecture)" golang-cfssl >all.tar
         tar -xf all.tar ./usr/bin/cfssl && rm all.tar
@@ -49,14 +50,14 @@ fn serve(office: &Board, port: u16, usages: &[&str]) -> Beside {
     server
 }
 
-/// What names a server to a swarm.
+/// Returns the `--external-ca` flag for the server on `port`.
 fn flag(office: &Board, port: u16) -> String {
     let url = format!("https://{}:{port}/api/v1/cfssl/sign", office.address());
     format!("--external-ca=protocol=cfssl,url={url}")
 }
 
 #[test]
-fn a_server_outside_signs_for_a_swarm_and_hands_it_back() {
+fn swarm_rotates_to_an_external_ca_and_back() {
     let mut cluster = Cluster::apart(3);
     cluster.init();
     cluster.join(1, "worker").ok();
@@ -85,7 +86,7 @@ fn a_server_outside_signs_for_a_swarm_and_hands_it_back() {
     update(&absent).refuses("at least one valid, reachable external CA");
     update(&good).ok();
 
-    // Without the server all goes on that needs no new certificate.
+    // Operations that need no new certificate work without the server.
     drop(server);
     cluster[0]
         .docker(&["swarm", "update", "--task-history-limit", "2"])
@@ -95,7 +96,8 @@ fn a_server_outside_signs_for_a_swarm_and_hands_it_back() {
         .ok();
     let _server = serve(&office, PORTS[0], &USAGES);
 
-    // Who sleeps through the way back believes the next root, as the server signed it.
+    // A node that is offline during the rotation back trusts the new root, because the server
+    // cross-signed it.
     cluster[2].stop_agent();
     cluster[0].skep(&["swarm", "ca", "--rotate", "-d"]).ok();
     has_new_root(&cluster, &[0, 1]);
@@ -104,7 +106,7 @@ fn a_server_outside_signs_for_a_swarm_and_hands_it_back() {
 }
 
 #[test]
-fn a_swarm_gives_up_its_key_and_outlives_the_server() {
+fn swarm_drops_its_ca_key_and_recovers_from_losing_the_external_ca() {
     let cluster = Cluster::of(1, 1);
     let (manager, office) = (&cluster[0], Board::prepare(cluster[0].lan(), "office"));
     prepare(&office, "");

@@ -1,4 +1,4 @@
-//! Images come from other nodes: one that a single node has runs on all.
+//! Tests image transfer between nodes. An image loaded on one node can run on all.
 
 use skep_tests::{Board, Cluster, run, sample, until, within};
 use std::fs;
@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Bytes in the image that nothing packs or repeats.
+/// Size of the incompressible, non-repeating data in the image, in bytes.
 const NOISE: usize = 30 << 20;
-/// An image of that size comes in this time, also on a loaded machine.
+/// Timeout for transferring an image of that size on a loaded machine.
 const COMING: Duration = Duration::from_secs(90);
 
-/// Makes `big:VERSION` on a board, with busybox in it: one layer, of which a
-/// single line differs from version to version. It stays compressed if it is.
+/// Creates the image `big:VERSION` on a node. Its single layer contains busybox, and only one line
+/// differs between versions. A layer imported with `is_compressed` is stored compressed.
 fn make(board: &Board, version: u32, is_compressed: bool) {
     let root = board.folder().join("root");
     if !root.exists() {
@@ -55,7 +55,7 @@ fn everywhere(board: &Board) {
     board.docker(&words).ok();
 }
 
-/// Waits until a board runs a task of that version.
+/// Waits until the node runs a task of that image version.
 fn runs(board: &Board, version: u32) {
     let what = format!("{} runs version {version}", board.hostname());
     within(COMING, &what, || {
@@ -67,7 +67,7 @@ fn runs(board: &Board, version: u32) {
     });
 }
 
-/// A bundle of `busybox` without its layers.
+/// Creates a delta bundle of `busybox` that contains no layers and returns its path.
 pub(crate) fn bundle_on_a_base(holder: &Board) -> String {
     let path = |name: &str| holder.folder().join(name).display().to_string();
     let (stack, old, next) = (path("idle.yml"), path("old.skep"), path("next.skep"));
@@ -80,7 +80,7 @@ pub(crate) fn bundle_on_a_base(holder: &Board) -> String {
     next
 }
 
-/// A bundle comes to a board that has nothing of the one that it builds on.
+/// Deploys a delta bundle on a node that has nothing of its base bundle.
 fn later_bundle(holder: &Board, board: &Board) {
     let next = bundle_on_a_base(holder);
     board.skep(&["bundle", "deploy", &next, "idle"]).ok();
@@ -91,7 +91,7 @@ fn later_bundle(holder: &Board, board: &Board) {
 }
 
 #[test]
-fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
+fn image_spreads_to_all_nodes_and_its_source_sends_under_two_copies() {
     let cluster = Cluster::of(1, 4);
     make(&cluster[0], 1, false);
     let before = cluster[0].sent_bytes();
@@ -106,8 +106,8 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
 
     later_bundle(&cluster[0], &cluster[3]);
 
-    // What is packed differs from the first change on, and its content only there. The
-    // last one has a name of which no other node has anything.
+    // A compressed layer differs from the first change onward, although its content differs in only
+    // one line. No other node has any image under the last name.
     let versions = [
         ("big:2", 2, false),
         ("big:3", 3, true),
@@ -129,7 +129,7 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
             "one line made it send {sent} bytes"
         );
     }
-    // What did not change is on the card once, and a container writes to its own.
+    // Unchanged files are stored once, and a container's writes do not affect the shared copy.
     let inside =
         |image: &str, script: &str| cluster[4].docker(&["run", "--rm", image, "sh", "-c", script]);
     let look = "stat -Lc '%i %a' /bin/busybox";
@@ -137,7 +137,7 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
     inside("big:2", "chmod 700 /bin/busybox").ok();
     assert_eq!(inside("other:5", look).ok(), before.ok());
 
-    // What a bundle brought to a worker runs on all, too.
+    // An image from a bundle deployed on a worker also runs on all nodes.
     let worker = &cluster[4];
     let path = |name: &str| worker.folder().join(name).display().to_string();
     let (stack, bundle) = (path("stack.yml"), path("shop.skep"));
@@ -149,7 +149,7 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
     worker.skep(&["bundle", "deploy", &bundle]).ok();
     cluster.settled(0, "shop_web", 5, &[]);
 
-    // Nobody has it: the task says so, and who was asked.
+    // If no node has the image, the task is rejected with an error that names it.
     let words = ["service", "create", "-d", "--name", "none", "nowhere:1"];
     cluster[0].docker(&words).ok();
     until("the task is rejected", || {
@@ -159,14 +159,14 @@ fn what_one_node_has_runs_on_all_and_it_sends_little_more_than_one_copy() {
 }
 
 #[test]
-fn a_later_bundle_of_compressed_layers_is_small_and_runs_on_all() {
+fn delta_bundle_of_compressed_layers_is_small_and_runs_on_all_nodes() {
     let cluster = Cluster::apart(4);
     cluster.init();
     cluster.join(1, "worker").ok();
     cluster.join(2, "worker").ok();
     let desk = &cluster[3];
     let path = |name: &str| desk.folder().join(name).display().to_string();
-    // Each to another board, and each on the one before.
+    // Each bundle is based on the previous one and deployed on a different node.
     for (version, board) in (1..).zip(0..3) {
         make(desk, version, true);
         let text = format!(
@@ -192,14 +192,14 @@ fn a_later_bundle_of_compressed_layers_is_small_and_runs_on_all() {
     }
 }
 
-/// Where the layer grows on a board, as long as it is not whole.
+/// Returns the path of the partially downloaded layer, if there is one.
 fn unfinished(board: &Board) -> Option<PathBuf> {
     let entries = fs::read_dir(board.data().join("blobs/partial")).ok()?;
     let mut paths = entries.flatten().map(|entry| entry.path());
     paths.find(|path| path.extension().is_none())
 }
 
-/// Waits until so many thirds of the layer are on a board.
+/// Waits until the node has `thirds` thirds of the layer.
 fn has_thirds(board: &Board, thirds: u64) {
     within(COMING, &format!("{thirds} thirds of it are there"), || {
         let about = fs::metadata(unfinished(board)?).ok()?;
@@ -208,7 +208,7 @@ fn has_thirds(board: &Board, thirds: u64) {
 }
 
 #[test]
-fn who_was_killed_or_lost_its_power_goes_on_where_it_was() {
+fn layer_download_resumes_after_a_crash_and_a_power_loss() {
     let mut cluster = Cluster::of(1, 1);
     make(&cluster[0], 1, false);
     cluster[1].flags(&["--image-rate", "3m"]);
@@ -222,14 +222,14 @@ fn who_was_killed_or_lost_its_power_goes_on_where_it_was() {
     cluster[1].kill_agent();
     cluster[1].start_agent();
     has_thirds(&cluster[1], 2);
-    // Its cable first.
+    // The reboot disconnects the network first.
     cluster[1].reboot();
     runs(&cluster[1], 1);
-    // 30 MB at 3 a second: no machine is too slow for that.
+    // 30 MB at 3 MB/s. This is a lower bound, so a slow machine cannot break it.
     let took = start.elapsed();
     assert!(took > Duration::from_secs(9), "it took only {took:?}");
     let sent = cluster[0].sent_bytes() - before;
-    // Of all that is in it: parts that were under way each time come twice.
+    // Compare with the whole image. Parts that were in flight at each interruption are sent twice.
     let image = fs::metadata(cluster[0].folder().join("big.tar")).expect("it was made");
     let copies = sent as f64 / image.len() as f64;
     eprintln!("killed, and without power: {copies:.2} copies were sent");
@@ -237,14 +237,14 @@ fn who_was_killed_or_lost_its_power_goes_on_where_it_was() {
     assert_eq!(unfinished(&cluster[1]), None);
 }
 
-/// An image's name with its digest.
+/// Returns the image's reference pinned by digest.
 pub(crate) fn pinned(holder: &Board, image: &str) -> String {
     let format = "{{index .RepoDigests 0}}";
     let told = holder.docker(&["image", "inspect", "--format", format, image]);
     told.ok().to_owned()
 }
 
-/// Lets a worker have any image.
+/// Allows a worker to fetch any image.
 pub(crate) fn let_prefetch(manager: &Board, worker: &Board) {
     let label = "--label-add=skep.prefetch=true";
     manager
@@ -253,7 +253,7 @@ pub(crate) fn let_prefetch(manager: &Board, worker: &Board) {
 }
 
 #[test]
-fn a_holder_of_wrong_bytes_is_named_and_the_image_is_right() {
+fn peer_with_corrupt_data_is_logged_and_the_pull_succeeds() {
     let cluster = Cluster::of(1, 2);
     make(&cluster[0], 1, false);
     let archive = cluster[0].folder().join("saved.tar").display().to_string();
@@ -270,7 +270,7 @@ fn a_holder_of_wrong_bytes_is_named_and_the_image_is_right() {
         let entries = fs::read_dir(cluster[1].data().join(folder)).expect("the store's folder");
         entries.flatten().map(|entry| entry.path())
     };
-    // What others get is made of the unpacked files.
+    // Peers are served a layer rebuilt from the unpacked files, so corrupt one of those.
     let mut files = inside("layers").map(|layer| layer.join("noise"));
     let file = files.find(|file| file.exists()).expect("the layer");
     fs::write(&file, vec![7; NOISE]).expect("it can be damaged");
@@ -288,7 +288,7 @@ fn a_holder_of_wrong_bytes_is_named_and_the_image_is_right() {
         "{log}"
     );
 
-    // Who pulls sees it come.
+    // The pull reports progress.
     cluster[2].docker(&["image", "prune", "-af"]).ok();
     let pull = format!("/images/create?fromImage={name}");
     let said = cluster[2].api_text("POST", &pull, None).text;
@@ -296,14 +296,14 @@ fn a_holder_of_wrong_bytes_is_named_and_the_image_is_right() {
         assert!(said.contains(word), "{said}");
     }
 
-    // It still says that it has the other image, and has nothing of it.
+    // Node 1 still advertises the other image after its blobs are deleted.
     inside("blobs/sha256").for_each(|blob| fs::remove_file(blob).expect("it can be removed"));
     let name = pinned("busybox");
     let told = cluster[2].docker(&["run", "--rm", &name, "echo", "here"]);
     assert_eq!(told.ok(), "here");
 }
 
-/// Restarts a board with a stick in it that cannot be written to.
+/// Restarts the agent with a read-only bundle directory, like a write-protected USB stick.
 fn plug_in(board: &mut Board, stick: &str) {
     board.stop_agent();
     board.own_mounts(&format!(
@@ -314,7 +314,7 @@ fn plug_in(board: &mut Board, stick: &str) {
 }
 
 #[test]
-fn a_read_only_stick_brings_nothing_old_to_the_next_node() {
+fn read_only_stick_does_not_redeploy_old_bundles_on_another_node() {
     let mut cluster = Cluster::of(1, 1);
     cluster[0].load("busybox");
     let stick = cluster[0].folder().join("stick");
@@ -353,7 +353,7 @@ fn a_read_only_stick_brings_nothing_old_to_the_next_node() {
 }
 
 #[test]
-fn an_image_is_there_before_a_task_wants_it() {
+fn prefetch_fetches_an_image_before_a_task_needs_it() {
     let cluster = Cluster::of(1, 2);
     cluster[0].load("busybox");
     let prefetch = [
@@ -386,7 +386,7 @@ fn an_image_is_there_before_a_task_wants_it() {
         .skep(&["image", "prefetch", "nowhere:1"])
         .refuses("No such image: nowhere:1");
 
-    // A stack can ask for it; no task of this one does.
+    // A stack can request a prefetch. This one has no tasks that would pull the image.
     cluster[0].load("web1");
     let file = cluster[0].folder().join("stack.yml");
     let stack = "x-skep-prefetch: true\nservices: {web: {image: 'web:1', deploy: {replicas: 0}}}";
@@ -396,7 +396,7 @@ fn an_image_is_there_before_a_task_wants_it() {
     cluster[0].skep(&deploy).ok();
     workers_have("web:1");
 
-    // An update begins when they have its image, and else not at all.
+    // With `--prefetch`, an update starts only after the nodes have its image.
     let update = |image: &str| {
         let words = ["service", "update", "-d", "--prefetch", "--image", image];
         cluster[0].skep(&[&words[..], &["shop_web"]].concat())

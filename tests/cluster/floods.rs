@@ -1,6 +1,6 @@
-//! A container that floods: with questions for its resolver, and with
-//! connections. Its neighbours' names are answered and their requests served
-//! meanwhile, and the agent stays as large as it is.
+//! Tests a container that floods the resolver with DNS queries and a service with connections.
+//! Other containers must still resolve names and get responses, and the agent's memory must stay
+//! bounded.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skep_tests::{Beside, Cluster, Task, resolve, until};
@@ -10,24 +10,24 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long the resolver is flooded. Seconds.
+/// Duration of the DNS flood, in seconds.
 const FLOOD_SECONDS: &str = "5";
-/// Questions that wait for their answer at a time.
+/// Number of DNS queries in flight at a time.
 const OUTSTANDING: &str = "2000";
-/// Half of them to a service's own address, half to its published port: a
-/// container has 28,000 ports to ask one address from.
+/// Half go to the service's VIP and half to its published port, because a container has only 28,000
+/// source ports per destination.
 const CONNECTIONS: usize = 50_000;
-/// So many of them are open at a time, with both ends in the test's process; the
-/// kernel has those that were closed in mind for two minutes.
+/// Number of connections open at a time, with both ends in the test process. The kernel tracks
+/// closed connections for two minutes.
 const OPEN: usize = 6_000;
-/// A name and a request for it, on two cores that a flood has, too.
+/// Time limit for one DNS lookup and request, on two cores shared with the flood.
 const SERVED: Duration = Duration::from_secs(10);
-/// What an agent may need more while a container floods. KiB.
+/// Maximum growth of an agent's memory during a flood, in KiB.
 const GROWTH_KIB: u64 = 6 * 1024;
 const PORT: u16 = 9000;
 
 #[test]
-fn who_floods_harms_nobody() {
+fn flooding_container_does_not_starve_others_or_grow_the_agent() {
     let cluster = Cluster::of(1, 1);
     cluster.load("busybox");
     cluster.load("web1");
@@ -50,7 +50,7 @@ fn who_floods_harms_nobody() {
     let size = agent_kib(&cluster);
     floods_names(&cluster, &flooder, &calm);
     floods_connections(&cluster, &flooder, &calm, &sink);
-    // Its connections are gone at once, and it is still there to be told of.
+    // The flooder's connections disappear all at once, and the agents must still process updates.
     cluster[0].docker(&["service", "rm", "flooder"]).ok();
     cluster[0].docker(&["service", "scale", "-d", "web=2"]).ok();
     cluster.tasks_of("web", "front", 2);
@@ -64,7 +64,7 @@ fn who_floods_harms_nobody() {
 }
 
 fn floods_names(cluster: &Cluster, flooder: &Task, calm: &Task) {
-    // Names here, of nobody here, and those that others are asked for.
+    // Query existing names, a nonexistent task name, and a name that is forwarded upstream.
     let questions = "web A\ntasks.web A\ntasks.nobody A\nexample.org A\nweb AAAA\n";
     let flags = [
         "-l",
@@ -120,7 +120,7 @@ fn floods_connections(cluster: &Cluster, flooder: &Task, calm: &Task, sink: &Tas
     });
 }
 
-/// Makes them all, and keeps the latest open.
+/// Opens all connections and keeps the most recent `OPEN` of them open.
 fn hold(streams: impl Iterator<Item = std::io::Result<TcpStream>>) -> VecDeque<TcpStream> {
     let mut open = VecDeque::new();
     for stream in streams {
@@ -132,7 +132,7 @@ fn hold(streams: impl Iterator<Item = std::io::Result<TcpStream>>) -> VecDeque<T
     open
 }
 
-/// A neighbour on the same board goes on as ever.
+/// Checks that another container on the same node is served normally while `goes_on` returns true.
 fn is_served(calm: &Task, meanwhile: &str, mut goes_on: impl FnMut() -> bool + Send) {
     let (mut asked, mut worst) = (0, Duration::ZERO);
     calm.inside(|| {
@@ -151,7 +151,7 @@ fn is_served(calm: &Task, meanwhile: &str, mut goes_on: impl FnMut() -> bool + S
     );
 }
 
-/// A name, and a connection to who is called so.
+/// Resolves `web` and sends it an HTTP request.
 fn asks_web() -> Option<()> {
     use std::io::{Read, Write};
     let address = *resolve("web").addresses.first()?;
@@ -162,7 +162,7 @@ fn asks_web() -> Option<()> {
     page.contains("web 1").then_some(())
 }
 
-/// Memory of each agent's own, KiB.
+/// Returns each agent's anonymous resident memory, in KiB.
 fn agent_kib(cluster: &Cluster) -> [u64; 2] {
     [0, 1].map(|board| {
         let pid = cluster[board].agent_pid();

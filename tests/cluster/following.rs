@@ -1,20 +1,20 @@
-//! What is watched goes on while leaders change; what cannot be had is named
-//! and not waited for.
+//! Checks that event and log streams survive leader changes, and that requests to an unreachable
+//! node fail with its ID instead of hanging.
 
 use skep_tests::{Beside, Client, Cluster, until};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Counts aloud.
+/// Prints numbered lines forever.
 const COUNTER: &str = "n=0; while :; do n=$((n+1)); echo tick-$HOSTNAME-$n; sleep 0.2; done";
-/// Nobody waits longer to hear that a node is gone. Seconds: a node is found
-/// silent after 8 s, a log is given up after 5.
+/// Time limit for reporting an unreachable node. A node is considered unreachable after 8 s, and a
+/// log request times out after 5 s.
 const NO_HANG: Duration = Duration::from_secs(20);
-/// A connection to a node that was started anew is found dead, and made again.
+/// Timeout for detecting a dead connection to a restarted node and reconnecting.
 const GOING_ON: Duration = Duration::from_secs(40);
 
 #[test]
-fn what_is_followed_goes_on_under_another_leader() {
+fn event_and_log_streams_survive_a_leader_change() {
     let mut cluster = Cluster::of(3, 1);
     cluster.load("busybox");
     let words = ["service", "create", "-d", "--name", "tick", "--mode"];
@@ -52,8 +52,8 @@ fn what_is_followed_goes_on_under_another_leader() {
     a_node_that_is_down_is_named(&mut cluster);
 }
 
-/// Makes things happen until every watcher has heard of something: what was
-/// before it listened it never hears.
+/// Creates services until every watcher has received an event. A watcher never sees events from
+/// before it subscribed.
 fn they_listen(cluster: &Cluster, events: &[Beside]) {
     let mut probes = 0;
     until("everybody listens", || {
@@ -75,7 +75,7 @@ fn they_listen(cluster: &Cluster, events: &[Beside]) {
     });
 }
 
-/// Creates a service, and waits until every watcher has heard of it once.
+/// Creates a service and checks that every watcher receives its event exactly once.
 fn event_comes(cluster: &Cluster, events: &[Beside], name: &str) {
     let create = |name: &str| {
         let words = ["service", "create", "-d", "--name", name, "--replicas", "0"];
@@ -95,11 +95,11 @@ fn event_comes(cluster: &Cluster, events: &[Beside], name: &str) {
     }
 }
 
-/// The last number that each task said. None is missing, and none comes twice.
+/// Returns the last number that each task logged. Panics on a gap or a duplicate.
 fn heard(log: &Beside) -> BTreeMap<String, u64> {
     let said = log.said();
     let mut last = BTreeMap::new();
-    // The last line may be half there.
+    // The last line may be incomplete.
     let whole = said.rsplit_once('\n').map_or("", |(whole, _)| whole);
     for line in whole.lines().filter(|line| line.contains("tick-")) {
         let (host, number) = line.rsplit_once('-').expect("a host");
@@ -110,7 +110,7 @@ fn heard(log: &Beside) -> BTreeMap<String, u64> {
     last
 }
 
-/// Waits until so many tasks are heard to say more.
+/// Waits until `count` tasks have logged new lines.
 fn goes_on(log: &Beside, count: usize) {
     let before = heard(log);
     let start = Instant::now();
@@ -128,8 +128,8 @@ fn goes_on(log: &Beside, count: usize) {
     }
 }
 
-/// Whatever is asked of its tasks, from whichever node: it is said which node
-/// does not answer, and nothing hangs.
+/// Checks that requests for a task on a dead node fail promptly and name that node, regardless of
+/// which node receives them.
 fn a_node_that_is_down_is_named(cluster: &mut Cluster) {
     let id = cluster.id_of(3);
     let filter = ["service", "ps", "tick", "--filter", "node=n3"];
@@ -145,7 +145,7 @@ fn a_node_that_is_down_is_named(cluster: &mut Cluster) {
         &["cp", &file, "-"],
         &["kill", &task],
     ];
-    // Before anybody knows, and after.
+    // Once before the failure is detected, and once after.
     for from in [0, 1] {
         let board = &cluster[from];
         std::thread::scope(|scope| {

@@ -1,16 +1,15 @@
-//! nginx and HAProxy in front of a service, each with the settings that their
-//! manuals give for servers that come and go: they find the tasks by name, and
-//! follow them.
+//! Runs nginx and HAProxy in front of a service, with the settings that their manuals recommend for
+//! dynamic backends. They must discover the tasks through DNS and track changes.
 
 use skep_tests::{Board, Cluster, Task, until, within};
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-/// A name's time to live, a look of the proxy's, and a machine in use.
+/// Timeout that covers the DNS TTL, the proxy's polling interval and a busy machine.
 const FOLLOWING: Duration = Duration::from_secs(30);
-/// Requests that tell who answers: every one of three, but once in 10^5 times,
-/// when it is looked again.
+/// Number of requests used to identify the backends. They miss one of three backends about once in
+/// 10^5 tries, and the check then repeats.
 const REQUESTS: usize = 30;
 
 const NGINX: &str = "daemon off; error_log stderr; events {}
@@ -45,7 +44,7 @@ listen by-service
 ";
 
 #[test]
-fn proxies_find_the_tasks_and_follow_them() {
+fn proxies_discover_tasks_by_dns_and_track_scaling() {
     let cluster = Cluster::of(1, 1);
     for image in ["nginx", "haproxy"] {
         cluster.load(image);
@@ -82,7 +81,7 @@ fn proxies_find_the_tasks_and_follow_them() {
     }
 }
 
-/// On the first board, with its settings from a file there.
+/// Creates a proxy service on the manager, with `settings` bind-mounted at `at`.
 fn front(board: &Board, name: &str, at: &str, settings: &str, ports: &[&str]) {
     let file = board.folder().join(name);
     fs::write(&file, settings).expect("the settings can be written");
@@ -103,7 +102,7 @@ fn front(board: &Board, name: &str, at: &str, settings: &str, ports: &[&str]) {
     board.docker(&words.collect::<Vec<_>>()).ok();
 }
 
-/// Each of them is asked, and nobody else; no request fails by then.
+/// Waits until the proxy forwards to exactly these tasks and no request fails.
 fn follows(board: &Board, port: u16, proxy: &str, tasks: &[Task]) {
     let url = format!("http://{}:{port}/host", board.address());
     let hosts: BTreeSet<&str> = tasks.iter().map(|task| task.hostname.as_str()).collect();

@@ -1,10 +1,10 @@
-//! The harness itself: what it makes, it takes away.
+//! Checks that the test harness cleans up after itself.
 
 use skep_tests::{Lan, until};
 use std::path::Path;
 
 #[test]
-fn a_street_is_gone_when_dropped() {
+fn dropping_a_lan_removes_its_namespace() {
     let lan = Lan::new();
     let netns = lan.netns_path();
     assert!(netns.exists());

@@ -1,4 +1,5 @@
-//! Published ports: every node answers, and the container sees who asks.
+//! Tests published ports: every node accepts connections, and the container sees the client's
+//! address.
 
 use skep_tests::{Cluster, Ran, run_for, until, within};
 use std::path::PathBuf;
@@ -6,19 +7,19 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// From outside one comes from here.
+/// Source address of clients outside the swarm.
 const OUTSIDE: &str = "10.77.0.1";
-/// A node is lost, its task runs elsewhere and everybody knows, on a machine
-/// that many tests share.
+/// Timeout for detecting a lost node, rescheduling its task and updating all nodes, on a machine
+/// shared by many tests.
 const HEALING: Duration = Duration::from_secs(60);
 
-/// A connection that goes on lives so long at most.
+/// Maximum lifetime of a long-lived connection.
 const LONG: Duration = Duration::from_secs(180);
 
-/// What one asks in a shell: a word there, a line back. Two seconds are for a
-/// datagram that was lost.
+/// Returns a bash command that sends one line and reads the reply. The 2-second timeout covers a
+/// lost datagram.
 fn question(protocol: &str, host: &str, port: u16) -> String {
-    // The shell's own read would take a datagram's first byte and lose the rest.
+    // The shell's `read` would consume a datagram's first byte and discard the rest.
     let lines = "echo ask >&3; timeout 2 dd bs=512 count=1 <&3 2>/dev/null";
     format!("exec 3<>/dev/{protocol}/{host}/{port} && {lines}")
 }
@@ -30,7 +31,7 @@ fn ask(protocol: &str, host: &str, port: u16, from: impl Fn(&[&str]) -> Ran) -> 
     (ran.code == 0 && !told.is_empty()).then(|| told.to_owned())
 }
 
-/// From outside through one node: the address that the task saw.
+/// Connects from outside through one node and returns the client address that the task saw.
 pub(crate) fn seen(cluster: &Cluster, through: usize, protocol: &str, port: u16) -> Option<String> {
     let host = cluster[through].address().to_string();
     let told = ask(protocol, &host, port, |words| {
@@ -39,7 +40,7 @@ pub(crate) fn seen(cluster: &Cluster, through: usize, protocol: &str, port: u16)
     told.split(' ').next().map(str::to_owned)
 }
 
-/// Everybody outside is seen as who they are, through these nodes.
+/// Checks that the task sees the real client address over TCP and UDP through each of `nodes`.
 pub(crate) fn is_seen_through(cluster: &Cluster, nodes: &[usize], port: u16) {
     for node in nodes {
         for protocol in ["tcp", "udp"] {
@@ -50,7 +51,7 @@ pub(crate) fn is_seen_through(cluster: &Cluster, nodes: &[usize], port: u16) {
     }
 }
 
-/// A connection that goes on until it is told to end.
+/// A connection that keeps sending requests until a stop file appears.
 struct Long {
     stop: PathBuf,
     thread: JoinHandle<Ran>,
@@ -74,7 +75,7 @@ impl Long {
         Self { stop, thread }
     }
 
-    /// One answerer and one address from first to last.
+    /// Closes the connection and checks that the backend and the client address never changed.
     fn ends_well(self) {
         std::fs::write(&self.stop, "").expect("a file can be made");
         let ran = self.thread.join().expect("the client runs");
@@ -92,7 +93,7 @@ fn update(cluster: &Cluster, words: &[&str]) {
 }
 
 #[test]
-fn every_node_answers_and_the_client_is_seen() {
+fn every_node_serves_the_port_and_preserves_the_client_address() {
     let mut cluster = Cluster::of(1, 2);
     cluster.load("peer");
     cluster.load("busybox");
@@ -108,7 +109,7 @@ fn every_node_answers_and_the_client_is_seen() {
     its_node_is_lost(&mut cluster, home);
 }
 
-/// The other mode: at the task's own node, and its client is seen as well.
+/// Checks that a host-mode port works on the task's node and also preserves the client address.
 fn published_where_it_runs(cluster: &Cluster) {
     let create = "service create -d --name own --publish mode=host,published=8002,target=8000 \
                   --publish mode=host,published=8002,target=8000,protocol=udp peer:1";
@@ -119,7 +120,7 @@ fn published_where_it_runs(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "own"]).ok();
 }
 
-/// Its task is on no network that leads out, and is published all the same.
+/// The task has no network with external access, but its port is still published.
 #[test]
 fn a_service_on_internal_networks_alone_is_published() {
     let cluster = Cluster::of(1, 1);
@@ -136,7 +137,8 @@ fn a_service_on_internal_networks_alone_is_published() {
     is_seen_through(&cluster, &[0, 1], 8000);
 }
 
-/// The node itself, by its address and by 127.0.0.1, and a container there.
+/// Checks access from each node itself, by its address and by 127.0.0.1, and from a container on
+/// it.
 fn asked_on_every_node(cluster: &Cluster) {
     for number in 0..3 {
         let board = &cluster[number];
@@ -158,8 +160,8 @@ fn asked_on_every_node(cluster: &Cluster) {
     }
 }
 
-/// A flow goes on while other ports come and go, through a node with the task
-/// and one without.
+/// Checks that connections survive while other ports are added and removed, through nodes with and
+/// without the task.
 fn published_elsewhere(cluster: &Cluster, home: usize) {
     let long = [0, home].map(|node| Long::through(cluster, node, 8000));
     update(
@@ -184,8 +186,8 @@ fn published_elsewhere(cluster: &Cluster, home: usize) {
     long.into_iter().for_each(Long::ends_well);
 }
 
-/// Its task runs elsewhere, and is reached through all that are left, and
-/// through the node again when it is back.
+/// Powers off the task's node. The rescheduled task must be reachable through the remaining nodes,
+/// and through that node once it returns.
 fn its_node_is_lost(cluster: &mut Cluster, home: usize) {
     cluster[home].power_off();
     let other = 3 - home;

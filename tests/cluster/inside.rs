@@ -1,5 +1,4 @@
-//! What a container sees of itself and of the node: Docker's safe defaults,
-//! checked from the inside.
+//! Checks from inside a container that it is isolated from the node with Docker's defaults.
 
 use skep_tests::{Board, HOG, Ran};
 use std::fs;
@@ -25,7 +24,7 @@ fn field<'a>(status: &'a str, name: &str) -> &'a str {
 }
 
 #[test]
-fn defaults_confine_it() {
+fn default_capabilities_and_seccomp_apply() {
     let board = board();
     let ran = sh(&board, &[], "cat /proc/self/status");
     let status = ran.ok();
@@ -50,8 +49,8 @@ fn defaults_confine_it() {
     let ran = sh(&board, &["--user", "app"], "cat /proc/self/status");
     assert_eq!(field(ran.ok(), "CapEff:"), "0000000000000000", "{ran}");
 
-    // The filter works, also in what is exec'd later.
-    // No capability is needed for this one.
+    // The seccomp filter works, also for processes started with exec. `unshare -U` needs no
+    // capability, so only the filter can block it.
     let ran = sh(&board, &[], "busybox unshare -U true 2>&1; true");
     assert!(ran.ok().contains("not permitted"), "{ran}");
     let unconfined = ["--security-opt", "seccomp=unconfined"];
@@ -65,7 +64,7 @@ fn defaults_confine_it() {
 }
 
 #[test]
-fn namespaces_are_its_own() {
+fn container_has_its_own_namespaces() {
     let board = board();
     let ran = sh(
         &board,
@@ -96,7 +95,7 @@ fn namespaces_are_its_own() {
 }
 
 #[test]
-fn the_kernel_s_files_are_masked() {
+fn sensitive_proc_and_sys_paths_are_masked() {
     let board = board();
     let ran = sh(
         &board,
@@ -113,7 +112,7 @@ fn the_kernel_s_files_are_masked() {
 }
 
 #[test]
-fn limits_are_the_kernel_s() {
+fn resource_limits_reach_the_kernel() {
     let board = board();
     board
         .docker(&[
@@ -171,7 +170,7 @@ fn limits_are_the_kernel_s() {
 }
 
 #[test]
-fn who_and_where_it_is() {
+fn user_workdir_hostname_and_dns_options_apply() {
     let board = board();
     let ran = sh(
         &board,
@@ -237,7 +236,7 @@ fn who_and_where_it_is() {
 }
 
 #[test]
-fn mounts_are_what_was_asked() {
+fn bind_volume_and_tmpfs_mounts_apply() {
     let board = board();
     let host = board.folder().join("bind");
     fs::create_dir_all(&host).expect("a folder");
@@ -285,7 +284,7 @@ fn mounts_are_what_was_asked() {
 }
 
 #[test]
-fn nothing_of_the_agent_leaks_in() {
+fn agent_descriptors_and_environment_do_not_leak_in() {
     let board = board();
     let ran = sh(&board, &[], "ls -l /proc/self/fd /proc/1/fd; env");
     for line in ran.ok().lines() {
@@ -294,13 +293,13 @@ fn nothing_of_the_agent_leaks_in() {
             "{line}\n{ran}"
         );
     }
-    // No pipeline: a shell holds its pipes for a moment.
+    // Avoid a pipeline, because the shell briefly holds its pipe descriptors.
     let ran = sh(&board, &["-e", "ONLY=this"], "ls /proc/1/fd; true");
     assert_eq!(ran.lines(), ["0", "1", "2"], "{ran}");
 }
 
 #[test]
-fn privileged_has_it_all() {
+fn privileged_and_device_flags_grant_access() {
     let board = board();
     let ran = sh(
         &board,
@@ -336,7 +335,7 @@ fn privileged_has_it_all() {
 }
 
 #[test]
-fn another_s_namespaces_are_shared_when_offered() {
+fn joins_the_shareable_namespaces_of_another_container() {
     let board = board();
     let starts = |name: &str, flags: &[&str]| {
         let line = "echo here > /dev/shm/mark; hostname; sleep 1d";
@@ -353,7 +352,7 @@ fn another_s_namespaces_are_shared_when_offered() {
         look,
     );
     assert_eq!(ran.ok(), "here", "{ran}");
-    // The guest's end takes nothing with it.
+    // `/dev/shm` survives the exit of the container that joined it.
     let ran = board.docker(&["exec", "open", "cat", "/dev/shm/mark", "/dev/shm/guest"]);
     assert_eq!(ran.lines(), ["here", "there"], "{ran}");
     sh(&board, &["--ipc", "container:closed"], "true")
@@ -374,7 +373,7 @@ fn another_s_namespaces_are_shared_when_offered() {
 }
 
 #[test]
-fn the_hosts_devices_are_bound_in_whole_or_in_part() {
+fn host_dev_can_be_bind_mounted_fully_or_partly() {
     let board = Board::start("one");
     board.load("busybox");
     let own = fs::read_dir("/dev").expect("devices").count();
@@ -414,7 +413,7 @@ fn the_hosts_devices_are_bound_in_whole_or_in_part() {
 }
 
 #[test]
-fn what_it_mounts_in_a_shared_bind_is_the_hosts_too() {
+fn mounts_in_a_shared_bind_propagate_to_the_host() {
     let mut board = Board::prepare(&std::sync::Arc::new(skep_tests::Lan::new()), "one");
     let folder = board.folder().join("both").display().to_string();
     board.own_mounts(&format!(
@@ -433,7 +432,7 @@ fn what_it_mounts_in_a_shared_bind_is_the_hosts_too() {
         );
         assert_eq!(other.ok(), seen, "{mode}");
     }
-    // Its own mounts are not the host's afterwards, and none hides another.
+    // The container's own mounts do not remain on the host, and none hides another.
     let table = || fs::read_to_string(format!("/proc/{}/mounts", board.agent_pid()));
     let count = || table().expect("its mounts").matches(&folder).count();
     let (before, [one, other]) = (
@@ -447,7 +446,7 @@ fn what_it_mounts_in_a_shared_bind_is_the_hosts_too() {
 }
 
 #[test]
-fn execs_leave_nothing_and_a_link_to_nowhere_is_no_resolver() {
+fn execs_leave_no_files_and_a_dangling_resolv_conf_link_works() {
     let board = Board::start("one");
     board.load("busybox");
     board.docker(&["create", "--name", "files", "busybox"]).ok();

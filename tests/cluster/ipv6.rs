@@ -1,4 +1,4 @@
-//! Boards that have no address of IPv4, and clients that speak IPv6.
+//! Tests IPv6-only nodes and IPv6 clients.
 
 use crate::carried::{all_reach_each_other, create_network, serve};
 use crate::ingress::seen;
@@ -6,11 +6,11 @@ use crate::moving::is_found;
 use skep_tests::{Client, Cluster, Lan, until};
 use std::net::Ipv6Addr;
 
-/// From outside one comes from here.
+/// Source address of clients outside the swarm.
 const OUTSIDE: &str = "[fd77::1]";
 
 #[test]
-fn boards_that_have_only_ipv6_are_a_swarm() {
+fn ipv6_only_nodes_form_a_swarm() {
     let mut cluster = Cluster::of_in(Lan::of_v6(), 1, 2);
     for image in ["web1", "peer"] {
         cluster.load(image);
@@ -31,7 +31,7 @@ fn boards_that_have_only_ipv6_are_a_swarm() {
     its_ports_answer(&cluster);
     clients_are_seen(&cluster);
 
-    // All of it is carried to another network: nobody is where anybody knew.
+    // Move all nodes to another subnet, so that every known address is stale.
     let address = |last| Ipv6Addr::new(0xfd78, 0, 0, 0, 0, 0, 0, last);
     cluster[0].lan().widen(address(1));
     for (number, last) in (2..5).enumerate() {
@@ -42,7 +42,7 @@ fn boards_that_have_only_ipv6_are_a_swarm() {
     }
 }
 
-/// Tasks have no IPv6 where nobody asked for it: their clients are carried.
+/// Tasks have no IPv6 address unless their network enables it, so IPv6 clients are proxied to them.
 fn its_ports_answer(cluster: &Cluster) {
     publish(cluster, "peer");
     for number in 0..3 {
@@ -60,7 +60,7 @@ fn its_ports_answer(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "peer"]).ok();
 }
 
-/// Where the network of published ports has IPv6, tasks see who asks.
+/// With IPv6 on the ingress network, tasks see the client's address.
 fn clients_are_seen(cluster: &Cluster) {
     let remove = ["network", "rm", "ingress"];
     until("the ports' network is free", || {
@@ -86,7 +86,7 @@ fn clients_are_seen(cluster: &Cluster) {
     });
 }
 
-/// On the last board, so that others lead there.
+/// Publishes a service on the last node, so that the other nodes have to forward to it.
 fn publish(cluster: &Cluster, name: &str) {
     let ports = ["-p", "8000:8000", "-p", "8000:8000/udp"];
     let words = ["service", "create", "-d", "--name", name, "--constraint"];

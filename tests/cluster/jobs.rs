@@ -1,4 +1,4 @@
-//! Services whose tasks are to end.
+//! Tests replicated and global jobs.
 
 use skep_tests::{Cluster, until};
 
@@ -10,7 +10,7 @@ const PS: [&str; 4] = [
 ];
 
 #[test]
-fn jobs_end_run_again_and_are_tried_again_where_they_fail() {
+fn jobs_complete_rerun_and_retry_failed_tasks() {
     let cluster = Cluster::of(1, 1);
     cluster.load("busybox");
     let create = |words: &str| {
@@ -18,7 +18,7 @@ fn jobs_end_run_again_and_are_tried_again_where_they_fail() {
         let words: Vec<&str> = ["service", "create"].into_iter().chain(words).collect();
         cluster[1].docker(&words)
     };
-    // The client waits for the end, and says so.
+    // The client waits for the job and reports its completion.
     let five = "--name five --mode replicated-job --replicas 5 --max-concurrent 2 busybox true";
     let said = create(five).ok().to_owned();
     assert!(said.contains("job complete"), "{said}");
@@ -28,7 +28,7 @@ fn jobs_end_run_again_and_are_tried_again_where_they_fail() {
     let own = cluster[1].skep(&list);
     assert_eq!(own.ok(), listed.ok());
 
-    // Fails the first time on each node, for its volume remembers.
+    // The task fails on its first run on each node, and leaves a marker in the volume.
     let each = "service create -d --name each --mode global-job --restart-delay 100ms \
         --mount source=once,target=/v busybox sh -c";
     let each: Vec<&str> = each.split_whitespace().collect();

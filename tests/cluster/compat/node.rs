@@ -74,8 +74,8 @@ fn populate(board: &mut Board) {
     wait_for_file(board, "web", "/page", "slot 1");
 }
 
-/// What the API reports, without the fields that depend on the host or change
-/// at a restart.
+/// Returns the state that the API reports, without the fields that depend on the host or change at
+/// a restart.
 fn state(board: &Board) -> Value {
     let container = "Id Created Path Args Image Name Config HostConfig";
     let mut state = Map::new();
