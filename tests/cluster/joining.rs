@@ -1,4 +1,4 @@
-//! How nodes come together and part: tokens, roles, leaving, coming back.
+//! Tests swarm membership: join tokens, roles, leaving and rejoining.
 
 use skep_tests::{Beside, Board, Client, Cluster, root, run, skep, until};
 use std::fs::{self, Permissions};
@@ -6,8 +6,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::Command;
 
 const ALREADY: &str = "This node is already part of a swarm";
-/// Programs that stand for a board at the other end of ssh, whose system is the
-/// folder CARD. Of its files, SAFE lists those that the first `sync` found.
+/// Stub programs that simulate a node reached over ssh, whose root file system is the directory
+/// `$CARD`. The first `sync` writes the inode numbers of its files to `$SAFE`.
 const BOARD: [(&str, &str); 4] = [
     (
         "ssh",
@@ -24,7 +24,7 @@ const BOARD: [(&str, &str); 4] = [
 ];
 
 #[test]
-fn two_boards_join_and_share_a_service() {
+fn two_nodes_join_and_share_a_service() {
     let cluster = Cluster::apart(2);
     let (one, two) = (&cluster[0], &cluster[1]);
     cluster.load("busybox");
@@ -78,7 +78,7 @@ fn two_boards_join_and_share_a_service() {
     cluster.settled(0, "s", 4, &[1]);
     cluster.sees(0, 1, "down", |node| node.status == "Down");
 
-    // The key is the node: it comes back as who it was.
+    // A node's key is its identity, so it rejoins with the same ID.
     cluster.join(1, "worker").ok();
     assert_eq!(cluster.id_of(1), id);
     let nodes = cluster.nodes_from(0).expect("told");
@@ -90,7 +90,7 @@ fn two_boards_join_and_share_a_service() {
     assert_eq!(nodes.len(), 1, "{nodes:?}");
 }
 
-/// Wrong, foreign and rotated ones are refused, and change nothing.
+/// Checks that malformed, guessed, foreign and rotated tokens are rejected without side effects.
 fn tokens_are_looked_at(cluster: &Cluster, token: &str) {
     let two = &cluster[1];
     cluster
@@ -122,7 +122,7 @@ fn managers_are_made_by_token_and_by_promotion() {
     let cluster = Cluster::of(2, 1);
     cluster[0].docker(&["node", "promote", "n2"]).ok();
     cluster.sees(0, 2, "take part", |node| node.manager == "Reachable");
-    // Any manager answers, and sees the same.
+    // Every manager reports the same nodes.
     for from in 0..3 {
         let nodes = cluster.nodes_from(from).expect("told");
         assert_eq!(nodes.len(), 3);
@@ -134,7 +134,7 @@ fn managers_are_made_by_token_and_by_promotion() {
     cluster[other].docker(&["node", "demote", &name]).ok();
     cluster.sees(other, leader, "a worker", |node| node.manager.is_empty());
     let next = cluster.leader_but(&[leader]);
-    // A worker answers for the swarm, too.
+    // A worker forwards swarm requests to a manager.
     let nodes = cluster.nodes_from(leader).expect("a worker passes it on");
     assert_eq!(nodes.len(), 3, "{nodes:?}");
     cluster[next].docker(&["node", "promote", &name]).ok();
@@ -148,7 +148,7 @@ fn managers_are_made_by_token_and_by_promotion() {
 }
 
 #[test]
-fn a_join_waits_for_its_manager_and_goes_through_any() {
+fn join_waits_for_its_manager_and_works_through_any_manager() {
     let mut cluster = Cluster::apart(4);
     cluster.init();
     let token = cluster.token("worker");
@@ -156,9 +156,9 @@ fn a_join_waits_for_its_manager_and_goes_through_any() {
     let late = join_beside(&cluster, 3, &token, &nobody);
     cluster[0].kill_agent();
     let remote = cluster.remote(0);
-    // The client goes, its wish stays.
+    // The join continues after the client disconnects.
     drop(join_beside(&cluster, 1, &token, &remote));
-    // An agent that goes takes it along, as dockerd does: no token on disk.
+    // An agent restart cancels the join, as in dockerd, because the token is never written to disk.
     drop(join_beside(&cluster, 2, &token, &remote));
     cluster[2].kill_agent();
     cluster[2].start_agent();
@@ -169,7 +169,7 @@ fn a_join_waits_for_its_manager_and_goes_through_any() {
     });
     cluster.sees(0, 1, "ready", |node| node.status == "Ready");
 
-    // Not through a worker, but through a manager that does not lead.
+    // Joining fails through a worker but works through a manager that is not the leader.
     let through = |number: usize, token: &str, by: usize| {
         let words = ["swarm", "join", "--token", token, &cluster.remote(by)];
         cluster[number].docker(&words)
@@ -180,7 +180,7 @@ fn a_join_waits_for_its_manager_and_goes_through_any() {
     through(2, &manager, 0).ok();
     cluster.sees(0, 2, "take part", |node| node.manager == "Reachable");
 
-    // Docker's patience, and its words; leaving ends the attempt.
+    // The timeout and its message match Docker's. `swarm leave` cancels the attempt.
     until("the client is told that it takes long", || {
         let said = late.said();
         said.contains("Timeout was reached before node joined")
@@ -196,9 +196,9 @@ fn a_join_waits_for_its_manager_and_goes_through_any() {
     assert_eq!(cluster.nodes().expect("told").len(), 4);
 }
 
-/// An upgrade that is cut short must leave a unit that starts the agent.
+/// An interrupted upgrade must leave a unit that starts the agent.
 #[test]
-fn what_is_installed_was_on_the_card_before_it_is_in_place() {
+fn install_syncs_files_before_moving_them_into_place() {
     let board = Board::start("pi1");
     let [card, safe, programs] = ["card", "safe", "programs"].map(|of| board.folder().join(of));
     let folders = [
@@ -244,9 +244,9 @@ fn what_is_installed_was_on_the_card_before_it_is_in_place() {
     );
 }
 
-/// A folder stands for the card, and a shell for its board's systemd.
+/// A directory stands in for the SD card, and a shell for the node's systemd.
 #[test]
-fn the_board_of_a_prepared_card_joins_by_itself() {
+fn node_with_a_prepared_sd_card_joins_automatically() {
     let cluster = Cluster::apart(2);
     cluster.init();
     let card = cluster[1].folder().join("card");
@@ -271,7 +271,7 @@ fn the_board_of_a_prepared_card_joins_by_itself() {
     fs::rename(&firmware, &apart).expect("moves");
     run(&mut prepare).refuses("mount the card's first partition, too");
     fs::rename(&apart, &firmware).expect("moves back");
-    // Twice: what is there stays as it is.
+    // Run twice to check that it is idempotent.
     for _ in 0..2 {
         run(&mut prepare).ok();
     }
@@ -300,7 +300,7 @@ fn state(cluster: &Cluster, number: usize) -> String {
     cluster[number].info("{{.Swarm.LocalNodeState}}")
 }
 
-/// A join that nobody answers.
+/// Starts a background join to an unresponsive address and waits until it is pending.
 fn join_beside(cluster: &Cluster, number: usize, token: &str, remote: &str) -> Beside {
     let words = ["swarm", "join", "--token", token, remote];
     let join = cluster[number].beside(Client::Docker, &words);

@@ -1,4 +1,4 @@
-//! No request takes down a manager that has 512 MB.
+//! Checks that no request can crash a manager with 512 MB of memory.
 
 use serde_json::{Value, json};
 use skep_tests::{Board, Lan, skep, until};
@@ -75,7 +75,7 @@ fn peak_mib(board: &Board) -> u64 {
 }
 
 #[test]
-fn costly_requests_are_refused_by_the_name_of_their_limit() {
+fn costly_requests_are_rejected_with_the_name_of_the_limit() {
     let board = small_manager(&skep());
     let create = "/services/create";
     let many = unplaceable("many", 100_000, json!({}));
@@ -164,7 +164,7 @@ fn large_specs_fill_a_swarm_to_its_limit_and_can_be_listed_and_removed() {
 #[test]
 fn a_node_takes_no_more_tasks_than_its_memory_holds() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "tiny");
-    // Room for 8 tasks, and for 768 in the swarm.
+    // Enough memory for 8 tasks on the node and 768 in the swarm.
     board.flags(&["--label", "skep.memory=12m"]);
     board.start_agent();
     board.skep(&["swarm", "init"]).ok();

@@ -1,5 +1,5 @@
-//! A service under load while it is scaled, by hand or by itself, and replaced
-//! task by task: no request is lost, and each task gets its share.
+//! Keeps a service under load during manual scaling, autoscaling and a rolling update. No request
+//! may fail, and each task must get an even share.
 
 use skep_tests::{Beside, Client, Cluster, Task, until, within};
 use std::collections::BTreeMap;
@@ -9,21 +9,22 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-/// Connections whose shares are counted. With four tasks one share is a tenth
-/// off by chance once in 100 million times. `SKEP_CONNECTIONS=100000` counts
-/// more, which takes two minutes on a machine that others use.
+/// Number of connections used to measure the distribution. With four tasks, a share is off by 10%
+/// by chance once in 100 million runs. `SKEP_CONNECTIONS=100000` uses more, which takes two minutes
+/// on a shared machine.
 const CONNECTIONS: usize = 10_000;
 const SHARERS: usize = 4;
-/// Requests that are under way at a time, from either side.
+/// Number of concurrent requests from each load generator.
 const AT_A_TIME: &str = "8";
 
-/// A server that ends in order, what it has begun it answers, and that is asked
-/// whether it is there yet before anybody is led to it.
+/// A server that finishes in-flight requests when it stops. Its health check keeps traffic away
+/// until it is ready.
 const SERVICE: &str = "service create -d --name web --network front -p 8080:80 --replicas 3 \
                        --update-order start-first --update-parallelism 1 --update-monitor 500ms \
                        --health-interval 2s --health-start-period 20s --health-start-interval 200ms";
 const HEALTH: &str = "wget -q -O /dev/null http://127.0.0.1/";
-/// Has wrk tell who answered how often, once there are so many answers.
+/// Lua script that makes wrk print the number of responses per task once it has received the
+/// requested total.
 const COUNTER: &str = r#"
 shares, left = {}, 0
 function init(words) left = tonumber(words[1]) end
@@ -40,12 +41,12 @@ function response(status, headers, body)
   end
 end
 "#;
-/// For as many as anybody may want.
+/// Timeout that is long enough for any practical `SKEP_CONNECTIONS`.
 const COUNTING: Duration = Duration::from_secs(600);
 const CLIENT: &str = "service create -d --name client --network front --stop-signal KILL";
 
 #[test]
-fn no_request_is_lost_while_tasks_come_and_go() {
+fn no_request_fails_during_scaling_and_rolling_updates() {
     let cluster = Cluster::of(1, 1);
     cluster.load("nginx");
     cluster.load("busybox");
@@ -72,7 +73,7 @@ fn no_request_is_lost_while_tasks_come_and_go() {
         (cluster[0].lan().get(&page).code == 0).then_some(())
     });
     let inside = load(client.command(&[]), &[&format!("http://{address}/host")]);
-    // The node with the fewest tasks leads most of it to the other.
+    // The node with fewer tasks forwards most of this traffic to the other.
     let outside = load_outside(&cluster, 1);
     scale(&cluster, 6);
     scale(&cluster, 2);
@@ -84,7 +85,7 @@ fn no_request_is_lost_while_tasks_come_and_go() {
         let requests = told.lines().find(|line| line.contains(" requests in "));
         let requests = requests.and_then(|line| line.trim().split(' ').next()?.parse().ok());
         assert!(requests.unwrap_or(0) > 100, "{from}: {told}");
-        // wrk is silent about errors when there are none.
+        // wrk prints these lines only if there were errors.
         for sign in ["Socket errors", "Non-2xx"] {
             assert!(!told.contains(sign), "{from}: {told}");
         }
@@ -92,17 +93,17 @@ fn no_request_is_lost_while_tasks_come_and_go() {
     shares_are_even(&cluster, &client, address);
 }
 
-/// Twenty connections a second are what wrk makes in a moment.
+/// An autoscaled service. wrk easily exceeds its target of 20 connections per second.
 const ALONE: &str = "service create -d --name web -p 8080:80 --label skep.autoscale.max=3 \
                      --label skep.autoscale.rps=20 nginx:sample";
-/// Two measurements and a rest after each change, on a machine that others use.
+/// Timeout for scaling up on a shared machine. Each step takes two measurements and a cooldown.
 const GROWING: Duration = Duration::from_secs(120);
-/// Fewer must do for a minute, and what the last seconds of load asked for may
-/// take one more.
+/// Timeout for scaling down. Fewer tasks must suffice for one minute, and a scale-up caused by the
+/// last seconds of load can add another.
 const SHRINKING: Duration = Duration::from_secs(240);
 
 #[test]
-fn tasks_come_and_go_with_connections_and_events_say_why() {
+fn autoscaling_follows_connections_and_events_give_the_reason() {
     let cluster = Cluster::of(1, 1);
     cluster.load("nginx");
     let format = "{{.Actor.Attributes.reason}}";
@@ -134,7 +135,7 @@ fn tasks_come_and_go_with_connections_and_events_say_why() {
     });
 }
 
-/// From outside the swarm, through the port that a node publishes.
+/// Starts load from outside the swarm against the published port of `node`.
 fn load_outside(cluster: &Cluster, node: usize) -> Beside {
     let mut outside = Command::new("nsenter");
     outside.arg(format!("--net={}", cluster[0].lan().netns_path().display()));
@@ -142,7 +143,7 @@ fn load_outside(cluster: &Cluster, node: usize) -> Beside {
     load(outside, &[&url])
 }
 
-/// A connection a request: each is led anew.
+/// Starts wrk with one connection per request, so that each request is load-balanced separately.
 fn load(mut place: Command, what: &[&str]) -> Beside {
     let words = [
         "wrk",
@@ -166,7 +167,7 @@ fn scale(cluster: &Cluster, replicas: usize) {
     cluster.tasks_of("web", "front", replicas);
 }
 
-/// Every task is another one afterwards.
+/// Forces an update and waits until every task has been replaced.
 fn replace(cluster: &Cluster, count: usize) {
     let before = cluster.tasks("web", "front");
     cluster[0]
@@ -179,7 +180,7 @@ fn replace(cluster: &Cluster, count: usize) {
     });
 }
 
-/// Who answers a new connection.
+/// Returns the hostname of the task that serves a new connection.
 fn host(address: Ipv4Addr) -> Option<String> {
     let mut stream = TcpStream::connect((address, 80)).ok()?;
     stream.write_all(b"GET /host HTTP/1.0\r\n\r\n").ok()?;

@@ -1,4 +1,4 @@
-//! Autolock, from `swarm init --autolock` to the last restart without a key.
+//! Tests autolock, from `swarm init --autolock` until it is turned off.
 
 use super::crossing::has_new_root;
 use skep_tests::{Board, Client, Cluster, Ran, tells, until};
@@ -9,12 +9,12 @@ const ALREADY: &str = "This node is already part of a swarm. Use \"docker swarm 
 const NOT_A_MANAGER: &str =
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.";
 const LEAVE: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
-/// Of the right form, and nobody's.
+/// A well-formed unlock key that belongs to no swarm.
 const NOBODYS: &str = "SWMKEY-1-AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 const WRONG: &str = "swarm could not be unlocked: invalid key provided";
-/// In every key that lies open.
+/// Text found in every unencrypted private key.
 const PRIVATE: &str = "PRIVATE KEY";
-/// In an agent's log, each time that its disk is under another key.
+/// Logged by an agent each time it encrypts its keys with a new unlock key.
 const SEALED: &str = "this node's keys are sealed";
 
 #[test]
@@ -46,7 +46,7 @@ fn managers_start_locked_and_are_unlocked() {
     turned_off_nobody_asks(&mut cluster);
 }
 
-/// Returns the unlock key.
+/// Creates a swarm with autolock and returns the unlock key.
 fn begins_locked(cluster: &Cluster) -> String {
     let one = &cluster[0];
     let address = one.address().to_string();
@@ -58,7 +58,7 @@ fn begins_locked(cluster: &Cluster) -> String {
         "To unlock a swarm manager after it restarts, run the `docker swarm unlock`\ncommand and provide the following key:\n\n    {key}\n\nRemember to store this key in a password manager, since without it you\nwill not be able to restart the manager."
     );
     assert!(told.ends_with(&how), "{told}");
-    // The answer waited for this disk.
+    // `swarm init` returns only after this node's key is encrypted on disk.
     assert!(!has_plain_key(one));
     assert_eq!(one.docker(&["swarm", "unlock-key"]).ok(), how);
     one.docker(&["swarm", "unlock"])
@@ -66,7 +66,8 @@ fn begins_locked(cluster: &Cluster) -> String {
     key
 }
 
-/// Its containers go on, and heal; nothing of the swarm can be asked for.
+/// Checks that a restarted manager is locked. Its containers keep running and are restarted, but
+/// swarm requests fail.
 fn restarted_it_is_locked(cluster: &mut Cluster) {
     let container = only_container(&cluster[1]);
     let pid = cluster[1].pid_of(&container);
@@ -106,7 +107,7 @@ fn restarted_it_is_locked(cluster: &mut Cluster) {
         let now = now.lines().first().map(|id| (*id).to_owned());
         now.filter(|now| *now != container)
     });
-    // A container of nobody's swarm needs no swarm.
+    // Standalone containers work while the swarm is locked.
     one.docker(&["run", "--rm", "busybox", "true"]).ok();
     one.docker(&["network", "ls"]).ok();
     one.docker(&["ps"]).ok();
@@ -132,7 +133,8 @@ fn keys_are_tried(cluster: &Cluster, key: &str) {
     });
 }
 
-/// One manager hears of it, and one is away meanwhile. Returns the new key.
+/// Rotates the unlock key while one of the other managers is online and one is offline. Returns the
+/// new key.
 fn the_key_changes(cluster: &mut Cluster, old: &str) -> String {
     cluster[1].stop_agent();
     let told = cluster[0].docker(&["swarm", "unlock-key", "--rotate"]);
@@ -153,7 +155,7 @@ fn the_key_changes(cluster: &mut Cluster, old: &str) -> String {
     cluster[1].start_agent();
     unlock(&cluster[1], &new).refuses(WRONG);
     unlock(&cluster[1], old).ok();
-    // It catches up, by one step or two.
+    // The manager catches up with the two rotations in one or two steps.
     until("it has the new key, too", || {
         let key = cluster[1].docker(&["swarm", "unlock-key", "-q"]);
         (key.out.trim() == new).then_some(())
@@ -167,12 +169,12 @@ fn the_key_changes(cluster: &mut Cluster, old: &str) -> String {
     new
 }
 
-/// The key of the new authority lies open nowhere, and a start is as locked as
-/// before, under the certificate that is new.
+/// Rotates the root CA. Checks that no manager stores the new CA key unencrypted, and that managers
+/// still start locked with their new certificates.
 fn the_root_is_rotated(cluster: &mut Cluster, key: &str) {
     let ids: Vec<String> = (0..4).map(|number| cluster.id_of(number)).collect();
     let before = cluster[0].docker(&["swarm", "ca"]).ok().to_owned();
-    // Locked it hears nothing of the new root until everybody has it.
+    // A locked manager learns of the new root only after all other nodes have it.
     restart(&mut cluster[2]);
     let rotate = ["swarm", "ca", "--rotate", "--detach", "--quiet"];
     cluster[1].docker(&rotate).ok();
@@ -203,7 +205,7 @@ fn the_root_is_rotated(cluster: &mut Cluster, key: &str) {
     assert_eq!(now, ids, "the same nodes");
 }
 
-/// What lay open on a worker's disk is nowhere on a manager's.
+/// Checks that a worker's unencrypted key is gone from its disk after promotion.
 fn who_is_promoted_is_locked(cluster: &mut Cluster, key: &str) {
     let plain = fs::read_to_string(plain_key(&cluster[3])).expect("a key");
     let secret = plain.split("\\n").nth(1).expect("a line of PEM").to_owned();
@@ -284,7 +286,7 @@ fn state(board: &Board) -> String {
     ran.ok().to_owned()
 }
 
-/// Waits until the disk came under another key so many times.
+/// Waits until the agent has logged `SEALED` at least `times` times.
 fn sealed(board: &Board, times: usize) {
     until("the disk is sealed under the new key", || {
         (board.log().matches(SEALED).count() >= times).then_some(())

@@ -1,15 +1,14 @@
-//! What is lost, and what goes on: leaders, nodes, links, majorities.
+//! Tests the loss of leaders, nodes, links and quorum.
 
 use skep_tests::{Board, Client, Cluster, Node, until, within};
 use std::fs;
 use std::time::{Duration, Instant};
 
 const NO_LEADER: &str = "The swarm does not have a leader";
-/// From the loss of a leader to a write that is served. The promise is 1.5 s
-/// on a board of its own; here seven agents share two cores with the tests.
+/// Time limit from the loss of the leader to a successful write. The target is 1.5 s on dedicated
+/// hardware, but here seven agents share two cores with the tests.
 const FAILOVER: Duration = Duration::from_secs(10);
-/// Every command that needs the swarm's agreement, or its latest word, but for
-/// `stack deploy`.
+/// Every command that needs a Raft commit or an up-to-date read, except `stack deploy`.
 const NEED_A_LEADER: [&str; 41] = [
     "config create x /etc/os-release",
     "config inspect x",
@@ -53,11 +52,11 @@ const NEED_A_LEADER: [&str; 41] = [
     "swarm update --autopilot 3",
     "swarm update --task-history-limit 3",
 ];
-/// What `stack deploy` is given.
+/// The stack file for `stack deploy`.
 const STACK: &str = "version: \"3.9\"\nservices: {one: {image: busybox}}\n";
 
 #[test]
-fn leaders_and_nodes_go_and_come_back() {
+fn swarm_recovers_from_lost_leaders_nodes_and_links() {
     let mut cluster = Cluster::of(3, 2);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 5);
@@ -71,7 +70,7 @@ fn leaders_and_nodes_go_and_come_back() {
     every_node_loses_power(&mut cluster);
 }
 
-/// `kill -9` of the agent: its containers do not notice.
+/// Kills the leader's agent with SIGKILL, which does not affect its containers.
 fn leader_is_killed(cluster: &mut Cluster) {
     let leader = cluster.leader();
     let ask = (leader + 1) % 3;
@@ -88,9 +87,10 @@ fn leader_is_killed(cluster: &mut Cluster) {
     assert_eq!(cluster.settled(ask, "s", 5, &[]).len(), 5);
 }
 
-/// SIGTERM: it goes only after another has its place.
+/// Checks that a leader transfers leadership before it exits on SIGTERM.
 fn leader_is_stopped(cluster: &mut Cluster) {
-    // It waits a second for that, which a busy machine may let pass.
+    // The leader waits only one second for the transfer, which may not suffice on a busy machine.
+    // Try three times.
     let has_handed_over = (0..3).any(|_| {
         let leader = cluster.leader();
         let before = cluster[leader].log().len();
@@ -110,7 +110,7 @@ fn leader_is_stopped(cluster: &mut Cluster) {
     assert!(has_handed_over, "three leaders left without an heir");
 }
 
-/// The whole node: tasks elsewhere, and no second life when it is back.
+/// Powers off a worker. Its tasks must be rescheduled and must not run twice when it returns.
 fn worker_is_lost(cluster: &mut Cluster) {
     let asked = cluster.leader();
     cluster[4].power_off();
@@ -121,13 +121,13 @@ fn worker_is_lost(cluster: &mut Cluster) {
     cluster[4].power_on();
     cluster.sees(asked, 4, "ready", |node| node.status == "Ready");
     cluster.no_doubles(asked, "s", 5);
-    // A manager tells what it sees, and a worker what the leader does.
+    // A manager reports its own view, and a worker reports the leader's.
     for from in [asked, 3] {
         is_told_once(&cluster[from], "n4");
     }
 }
 
-/// Events say that a node was gone and is back.
+/// Checks that events report the node as down and then ready, without duplicates.
 fn is_told_once(board: &Board, node: &str) {
     let filter = format!("node={node}");
     let format = "{{index .Actor.Attributes \"state.new\"}}";
@@ -155,8 +155,8 @@ fn leading_node_is_lost(cluster: &mut Cluster) {
     cluster.no_doubles(ask, "s", 5);
 }
 
-/// One way and the other: what still hears decides, and nothing lives twice
-/// once the link is whole.
+/// Cuts a link between the leader and a worker in each direction. Writes must still succeed, and no
+/// task may run twice after the link is restored.
 fn links_are_cut(cluster: &Cluster) {
     let leader = cluster.leader();
     for worker in [3, 4] {
@@ -165,7 +165,7 @@ fn links_are_cut(cluster: &Cluster) {
         } else {
             cluster[leader].turn_deaf_to(&cluster[worker]);
         }
-        // Others still reach both: writes go on wherever they are asked.
+        // Other nodes still reach both, so writes succeed from any node.
         cluster.writes((leader + 1) % 3, "s", "cut");
         let deaf = if worker == 3 { worker } else { leader };
         cluster[deaf].hear_all();
@@ -174,7 +174,7 @@ fn links_are_cut(cluster: &Cluster) {
     cluster.no_doubles(leader, "s", 5);
 }
 
-/// All five at once: everything that was acknowledged is there again.
+/// Cuts power to all five nodes at once. Every acknowledged write must survive.
 fn every_node_loses_power(cluster: &mut Cluster) {
     cluster.power_cut();
     let leader = cluster.leader();
@@ -185,7 +185,7 @@ fn every_node_loses_power(cluster: &mut Cluster) {
 }
 
 #[test]
-fn without_a_majority_what_runs_goes_on() {
+fn tasks_keep_running_without_quorum() {
     let mut cluster = Cluster::of(3, 1);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 4);
@@ -205,7 +205,7 @@ fn without_a_majority_what_runs_goes_on() {
         1,
         "the node's own is still answered"
     );
-    // Alone, it heals what dies, also after a boot with nobody in reach.
+    // The worker restarts its own tasks, even after a reboot with no manager reachable.
     let container = cluster[3].docker(&["ps", "-q"]).ok().to_owned();
     cluster[3].docker(&["kill", &container]).ok();
     until("its task runs again", || {
@@ -227,7 +227,7 @@ fn without_a_majority_what_runs_goes_on() {
     only_one_is_left(&mut cluster);
 }
 
-/// What Docker has for the worst day.
+/// Recovers from the permanent loss of quorum with `--force-new-cluster`.
 fn only_one_is_left(cluster: &mut Cluster) {
     cluster[1].power_off();
     cluster[2].power_off();
@@ -242,8 +242,8 @@ fn only_one_is_left(cluster: &mut Cluster) {
     cluster[0].docker(&words).ok();
     assert_eq!(cluster.leader(), 0);
     cluster.settled(0, "s", 6, &[1, 2]);
-    // Who managed before are workers now, also when they come back together
-    // and were the majority; and they may manage again.
+    // The former managers become workers, even if they return together and used to form a majority.
+    // They can be promoted again.
     for number in [1, 2] {
         cluster[number].power_on();
     }
@@ -260,7 +260,7 @@ fn only_one_is_left(cluster: &mut Cluster) {
 }
 
 #[test]
-fn the_half_of_two_managers_runs_on_and_says_what_it_cannot() {
+fn one_of_two_managers_keeps_its_tasks_and_reports_no_leader() {
     let mut cluster = Cluster::of(2, 0);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 4);
@@ -274,8 +274,7 @@ fn the_half_of_two_managers_runs_on_and_says_what_it_cannot() {
     });
     everything_else_says_so(&cluster[0]);
     assert_eq!(cluster[0].info("{{.Swarm.LocalNodeState}}"), "active");
-    // What is its own, it knows and heals: also after its agent was replaced,
-    // and after a boot.
+    // The node restarts its own tasks, also after an agent restart and after a reboot.
     for round in 0..3 {
         let before = cluster[0].docker(&["ps", "-q"]).ok().to_owned();
         let one = before.lines().next().expect("a task").to_owned();
@@ -303,14 +302,15 @@ fn the_half_of_two_managers_runs_on_and_says_what_it_cannot() {
     cluster.no_doubles(0, "s", 6);
 }
 
-/// Each waits for a leader for some seconds.
+/// Checks that all commands that need a leader fail. They run in parallel because each waits
+/// several seconds for one.
 fn everything_else_says_so(board: &Board) {
     let file = board.folder().join("stack.yml");
     fs::write(&file, STACK).expect("a file can be written");
     let deploy = format!("stack deploy -c {} x", file.display());
     let say = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
-        // Docker's has no such words.
+        // The docker client lacks these commands.
         let client = match words[..] {
             [_, "prune" | "prefetch", ..] | [.., "--autopilot", _] => Client::Skep,
             _ => Client::Docker,
@@ -327,7 +327,7 @@ fn everything_else_says_so(board: &Board) {
 }
 
 #[test]
-fn drained_and_removed_nodes_get_nothing() {
+fn drained_and_removed_nodes_get_no_tasks() {
     let cluster = Cluster::of(1, 2);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 6);
@@ -339,7 +339,7 @@ fn drained_and_removed_nodes_get_nothing() {
     until("it is empty", || {
         (cluster.live_on(1, "s") == 0).then_some(())
     });
-    // Removed while it runs: nobody talks to it any more.
+    // Remove a running node. The swarm must stop serving it.
     cluster[0].docker(&["node", "rm", "--force", "n2"]).ok();
     cluster[0]
         .docker(&["node", "update", "--availability", "active", "n1"])

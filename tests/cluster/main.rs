@@ -1,7 +1,7 @@
-//! The real binary on boards of its own: one network namespace a node.
+//! Integration tests that run the real binary with one network namespace per node.
 //!
-//! Each file tells the stories of one theme. Needs root; see `skep_tests` for
-//! what a board is.
+//! Each module covers one topic. The tests need root. See `skep_tests` for `Board`, the simulated
+//! node.
 
 mod access;
 mod bare;

@@ -1,12 +1,12 @@
-//! Several nodes as one swarm: how they come together, and what they keep up.
+//! Checks the harness's simulation of network faults between nodes.
 
 use skep_tests::{Board, Cluster, until};
 
 #[test]
-fn a_cut_board_is_deaf_one_way_only() {
+fn harness_can_cut_a_link_in_one_or_both_directions() {
     let cluster = Cluster::apart(2);
     let (one, other) = (&cluster[0], &cluster[1]);
-    // Nobody listens there: the refusal is the echo.
+    // Nothing listens on port 9, so "connection refused" proves that the node is reachable.
     let ping = |from: &Board, to: &Board| {
         let url = format!("http://{}:9/", to.address());
         from.run(&["curl", "-sS", "--max-time", "1", &url]).code == 7

@@ -1,11 +1,11 @@
-//! What a node tells Prometheus.
+//! Tests the Prometheus metrics endpoint.
 
 use skep_tests::{Board, Lan, until};
 use std::sync::Arc;
 
 const PAGE: &str = "http://127.0.0.1:9323/metrics";
 
-/// The page's value of a metric, labels included in its name.
+/// Returns the value of a metric. `metric` includes any labels.
 fn value(board: &Board, metric: &str) -> Option<u64> {
     let page = board.run(&["curl", "-sS", "--max-time", "10", PAGE]);
     let line = page.out.lines().find_map(|line| line.strip_prefix(metric));
@@ -13,7 +13,7 @@ fn value(board: &Board, metric: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_node_tells_how_it_and_its_swarm_stand() {
+fn metrics_report_node_and_swarm_state() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
     board.flags(&["--metrics-addr", "127.0.0.1:9323"]);
     board.start_agent();
@@ -41,7 +41,7 @@ fn a_node_tells_how_it_and_its_swarm_stand() {
     ] {
         assert_eq!(value(&board, metric), Some(wanted), "{metric}");
     }
-    // Counted, and not when the page itself is read.
+    // API requests are counted, but requests for the metrics page are not.
     board.api("GET", "/no-such-page", None);
     assert_eq!(
         value(&board, "skep_api_requests_total{code=\"404\"} "),
@@ -57,7 +57,7 @@ fn a_node_tells_how_it_and_its_swarm_stand() {
 }
 
 #[test]
-fn an_address_that_cannot_be_served_is_named() {
+fn unusable_metrics_address_is_logged() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
     board.flags(&["--metrics-addr", "192.0.2.1:9323"]);
     board.spawn_agent();

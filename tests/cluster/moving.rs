@@ -1,5 +1,5 @@
-//! A node is its key: not its address, and not a certificate that ran out
-//! while it lay in a drawer.
+//! Checks that a node is identified by its key, so that it survives address changes and
+//! certificates that expired while it was offline.
 
 use crate::carried::{create_network, serve};
 use skep_tests::{Cluster, Node, until, within};
@@ -7,13 +7,13 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// A node looks at its addresses every 5 s, and at its network after two dials
-/// that failed.
+/// Timeout for finding a moved node. A node checks its addresses every 5 s, and searches its
+/// network after two failed dials.
 const FOLLOWING: Duration = Duration::from_secs(60);
 const DAY: u64 = 24 * 3600;
 
 #[test]
-fn nodes_keep_who_they_are_under_other_addresses() {
+fn nodes_keep_their_identity_when_addresses_change() {
     let mut cluster = Cluster::of(3, 1);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 4);
@@ -26,7 +26,7 @@ fn nodes_keep_who_they_are_under_other_addresses() {
     serve(&cluster, "open");
     let ids: Vec<String> = (0..4).map(|number| cluster.id_of(number)).collect();
 
-    // A lease ran out: a worker's, then the leader's.
+    // Simulate a new DHCP lease, first for a worker and then for the leader.
     let leader = cluster.leader();
     for number in [3, leader] {
         let task = until("a task is there", || task_on(&cluster, number, "g"));
@@ -34,7 +34,7 @@ fn nodes_keep_who_they_are_under_other_addresses() {
         cluster[number].move_to(address);
         is_found(&cluster, number);
         let asked = (number + 1) % 3;
-        // However long it was away, on a busy machine.
+        // The task must survive however long the node was unreachable on a busy machine.
         within(FOLLOWING, "the same task is reached", || {
             let hostname = cluster[asked].docker(&["exec", &task, "hostname"]);
             (hostname.out.trim() == task).then_some(())
@@ -42,7 +42,7 @@ fn nodes_keep_who_they_are_under_other_addresses() {
     }
     cluster.writes(3, "s", "lease");
 
-    // All of it is carried to another network: nobody is where anybody knew.
+    // Move all nodes to another subnet, so that every known address is stale.
     cluster[0].lan().widen(Ipv4Addr::new(10, 78, 0, 1));
     for number in 0..4 {
         let address = Ipv4Addr::new(10, 78, 0, 2 + octet(number));
@@ -66,14 +66,14 @@ fn nodes_keep_who_they_are_under_other_addresses() {
     cluster.no_doubles(3, "s", 4);
 }
 
-/// A container of a service on a board.
+/// Returns the ID of a container of `service` on node `number`.
 fn task_on(cluster: &Cluster, number: usize, service: &str) -> Option<String> {
     let label = format!("label=com.docker.swarm.service.name={service}");
     let tasks = cluster[number].docker(&["ps", "-q", "--filter", &label]);
     tasks.out.lines().next().map(str::to_owned)
 }
 
-/// The task of one board asks that of another.
+/// Sends a request from the task on node `from` to the task on node `to`, resolved by name.
 fn asks_by_name(cluster: &Cluster, from: usize, to: usize) -> Option<()> {
     let [asking, asked] = [from, to].map(|number| task_on(cluster, number, "web-open"));
     let (asking, asked) = (asking?, asked?);
@@ -87,7 +87,7 @@ fn octet(number: usize) -> u8 {
     u8::try_from(number).expect("a small number")
 }
 
-/// The swarm says where it is now.
+/// Waits until the swarm reports the node's current address.
 pub(crate) fn is_found(cluster: &Cluster, number: usize) {
     let name = cluster[number].hostname();
     let address = cluster[number].address().to_string();
@@ -100,14 +100,14 @@ pub(crate) fn is_found(cluster: &Cluster, number: usize) {
 }
 
 #[test]
-fn certificates_that_ran_out_are_renewed() {
+fn expired_certificates_are_renewed() {
     let mut cluster = Cluster::of(2, 1);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 3);
     cluster.settled(0, "s", 3, &[]);
     let today = today();
 
-    // The worker lies in a drawer, while the others renew theirs in time.
+    // The worker stays offline while the managers renew their certificates in time.
     for number in 0..3 {
         cluster[number].stop_agent();
     }
@@ -124,7 +124,7 @@ fn certificates_that_ran_out_are_renewed() {
     cluster.sees(0, 2, "ready", |node| node.status == "Ready");
     cluster.writes(2, "s", "drawer");
 
-    // All of them do: nobody is left whose certificate holds.
+    // All nodes stay offline until every certificate has expired.
     for number in 0..3 {
         cluster[number].stop_agent();
         cluster[number].set_certificate_time(today + 400 * DAY);
@@ -142,9 +142,9 @@ fn certificates_that_ran_out_are_renewed() {
     cluster.no_doubles(2, "s", 3);
 }
 
-/// All that it knows is wrong: the time, its certificate, and where the manager is.
+/// The node has the wrong time, an expired certificate and a stale manager address.
 #[test]
-fn a_board_without_a_clock_comes_out_of_its_drawer_into_another_network() {
+fn node_without_a_clock_rejoins_on_a_new_subnet_after_its_certificate_expired() {
     let mut cluster = Cluster::of(1, 2);
     let today = today();
     (0..3).for_each(|number| cluster[number].power_off());
@@ -152,7 +152,7 @@ fn a_board_without_a_clock_comes_out_of_its_drawer_into_another_network() {
     for number in 0..3 {
         cluster[number].move_to(Ipv4Addr::new(10, 78, 0, 2 + octet(number)));
     }
-    // Only the first worker cannot tell that its certificate has run out.
+    // Only the first worker has a clock by which its certificate is still valid.
     for number in [0, 2] {
         cluster[number].set_certificate_time(today + 100 * DAY);
     }
@@ -167,13 +167,13 @@ fn a_board_without_a_clock_comes_out_of_its_drawer_into_another_network() {
     }
 }
 
-/// Seconds since 1970.
+/// Returns the current Unix time in seconds.
 fn today() -> u64 {
     let today = SystemTime::now().duration_since(UNIX_EPOCH);
     today.expect("a clock that was set").as_secs()
 }
 
-/// Its agent's log says so, for the so-many-th time since it joined.
+/// Waits until the agent has logged at least `times` certificate renewals.
 fn is_renewed(cluster: &Cluster, number: usize, times: usize) {
     let name = cluster[number].hostname();
     until(&format!("{name} has another certificate"), || {
@@ -182,13 +182,13 @@ fn is_renewed(cluster: &Cluster, number: usize, times: usize) {
     });
 }
 
-/// More than connections may be made apart and count as made at once.
+/// Longer than the window in which two connections count as simultaneous.
 const APART: Duration = Duration::from_secs(5);
 
-/// Two boards with one key: the first goes on, the younger is refused, and
-/// both the swarm and the younger say why.
+/// Two nodes have the same key. The first keeps working and the second is rejected. Both the swarm
+/// and the second node report the reason.
 #[test]
-fn a_copied_card_is_named_and_refused() {
+fn node_with_a_cloned_key_is_reported_and_rejected() {
     let mut cluster = Cluster::apart(3);
     cluster.init();
     cluster.join(1, "worker").ok();
@@ -203,7 +203,7 @@ fn a_copied_card_is_named_and_refused() {
     let mut copy = Command::new("cp");
     let copied = copy.arg("-aT").args([from, to]).status();
     assert!(copied.expect("cp runs").success());
-    // Which of two came first is not told when both come at once.
+    // The swarm cannot tell which node was first if both connect at the same time.
     std::thread::sleep(APART);
     cluster[2].start_agent();
     let what = ["node", "inspect", &id, "--format", "{{.Status.Message}}"];
@@ -213,7 +213,7 @@ fn a_copied_card_is_named_and_refused() {
         let address = cluster[2].address().to_string();
         (is_named && told.out.contains(&address)).then_some(())
     });
-    // Docker's columns have no place for it.
+    // Docker's columns have no field for this, so skep's client prints a warning.
     until("the list names it beside them", || {
         let listed = cluster[0].skep(&["node", "ls"]);
         let warning = "WARNING: node n1: two boards have its key, at ";
@@ -229,7 +229,8 @@ fn a_copied_card_is_named_and_refused() {
         cluster[2].log().contains(refused).then_some(())
     });
     assert_eq!(cluster.id_of(1), id);
-    // It began what its card says, and stops that: the swarm has the first's.
+    // The clone started the tasks recorded on its disk. It must stop them, because the original
+    // node runs them.
     let said = "It stops what it runs";
     within(FOLLOWING, "the younger stands down", || {
         cluster[2].log().contains(said).then_some(())

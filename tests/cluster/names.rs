@@ -82,7 +82,7 @@ fn containers_get_the_resolvers_that_arrive_after_their_start() {
                 (servers.eq([wanted]) && text.contains(domain)).then_some(())
             });
         }
-        // The next change happens under another agent.
+        // The next change must be picked up by a restarted agent.
         board.kill_agent();
         board.start_agent();
     }

@@ -1,5 +1,5 @@
-//! A worker gets the images that it needs to run, and no others: neither by name nor by
-//! digest. It always asks; who holds the image refuses.
+//! Checks that a worker can fetch only the images that its tasks need, whether by name or by
+//! digest. The node that has the image enforces this, not the worker.
 
 use crate::fetching::{bundle_on_a_base, let_prefetch, pinned};
 use skep_tests::{Board, Cluster, run, sample, until};
@@ -8,7 +8,7 @@ use std::process::Command;
 
 const REFUSED: &str = "other nodes give a worker only what its tasks run";
 
-/// A manager and workers, all with these flags.
+/// Starts a swarm of one manager and `workers` workers, all with the agent flags `flags`.
 fn swarm(workers: usize, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::apart(1 + workers);
     for number in 0..=workers {
@@ -28,7 +28,7 @@ fn has(board: &Board, image: &str) -> bool {
     board.docker(&["image", "inspect", image]).code == 0
 }
 
-/// A service with one task, on that board.
+/// Creates a service with one task on node `number` and waits for it to run.
 fn run_on(cluster: &Cluster, number: usize, image: &str, flags: &[&str]) {
     let name = format!("on{number}");
     let place = format!("--constraint=node.hostname=={}", cluster[number].hostname());
@@ -39,25 +39,25 @@ fn run_on(cluster: &Cluster, number: usize, image: &str, flags: &[&str]) {
 }
 
 #[test]
-fn workers_give_each_other_what_a_manager_says_they_need() {
+fn workers_serve_each_other_only_images_that_a_manager_authorizes() {
     let mut cluster = swarm(3, &[]);
     let [busybox, web] = [("busybox", "busybox"), ("web1", "web:1")].map(|(sample, name)| {
         cluster[1].load(sample);
         pinned(&cluster[1], name)
     });
-    // Another worker's task is no reason, nor is one's own of another image.
+    // Neither another worker's task nor a task with a different image authorizes a pull.
     run_on(&cluster, 2, "busybox", &[]);
     for (number, image) in [(3, "busybox"), (3, &busybox), (2, "web:1"), (2, &web)] {
         cluster[number].docker(&["pull", image]).refuses(REFUSED);
         assert!(!has(&cluster[number], image));
     }
-    // A service that is not pinned to a digest is one.
+    // A task authorizes the pull even if its service is not pinned to a digest.
     run_on(&cluster, 3, "busybox", &["--no-resolve-image"]);
     let_prefetch(&cluster[0], &cluster[2]);
     cluster[2].docker(&["pull", "web:1"]).ok();
     cluster[3].docker(&["pull", &web]).refuses(REFUSED);
 
-    // Without a manager nobody knows, and healing goes first.
+    // Without a manager the need cannot be checked. The pull is allowed so that tasks can recover.
     cluster[0].power_off();
     until("it comes", || {
         (cluster[3].docker(&["pull", &web]).code == 0).then_some(())
@@ -65,12 +65,12 @@ fn workers_give_each_other_what_a_manager_says_they_need() {
 }
 
 #[test]
-fn a_variant_comes_from_who_has_it_under_another_digest() {
+fn platform_variant_is_fetched_from_a_node_that_has_it_under_another_digest() {
     let cluster = swarm(2, &[]);
     let desk = cluster[0].folder();
     let path = |name: &str| desk.join(name).display().to_string();
     fs::write(path("stack.yml"), "services: {idle: {image: busybox}}").expect("it can be written");
-    // The same for another platform, and an index of both.
+    // Build the same image for another platform, then an index of both.
     let script = r#"
         skopeo copy -q "docker-archive:$0:busybox:latest" oci:own:busybox:latest
         cp -a own other
@@ -92,7 +92,7 @@ fn a_variant_comes_from_who_has_it_under_another_digest() {
         &other,
     ];
     cluster[0].skep(&words).ok();
-    // The manager has the index without this platform's variant, a worker only that.
+    // The manager gets the index without this platform's variant. A worker gets only that variant.
     let script = r#"
         mkdir both && tar -C both -xf both.skep
         rm "both/blobs/sha256/$(jq -r '.manifests[0].digest[7:]' own/index.json)""#;
@@ -105,18 +105,18 @@ fn a_variant_comes_from_who_has_it_under_another_digest() {
 }
 
 #[test]
-fn a_worker_that_may_not_command_gets_nothing_else_in_any_way() {
+fn restricted_worker_cannot_fetch_images_that_it_does_not_need() {
     let mut cluster = swarm(2, &["--no-worker-requests"]);
     cluster[0].load("busybox");
     let busybox = pinned(&cluster[0], "busybox");
     run_on(&cluster, 1, "busybox", &[]);
 
-    // It does not say what a name means.
+    // A restricted worker is not trusted to resolve an image name.
     cluster[1].load("web1");
     let told = cluster[0].skep(&["image", "prefetch", "web:1"]);
     told.refuses("workers are not asked while their access is restricted");
 
-    // Layers are asked for without their image, as for a bundle.
+    // A delta bundle requests layers without naming their image.
     let bundle = bundle_on_a_base(&cluster[0]);
     let body = format!("@{bundle}");
     let socket = cluster[2].socket().display().to_string();

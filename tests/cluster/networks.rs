@@ -1,14 +1,13 @@
-//! Overlay networks between boards: who reaches whom by address, and what
-//! somebody takes away.
+//! Tests overlay networks across nodes: connectivity, isolation and repair of deleted links.
 
 use serde_json::Value;
 use skep_tests::{Board, Cluster, Ran, until};
 
-/// A task: the board that it is on, its container's pid there, its address.
+/// A task's node number, container PID and IP address.
 pub(crate) type Task = (usize, u32, String);
 
 #[test]
-fn tasks_reach_each_other_across_boards_and_no_other_network() {
+fn tasks_reach_each_other_across_nodes_but_not_other_networks() {
     let cluster = Cluster::of(1, 2);
     cluster.load("web1");
     for network in ["front", "back"] {
@@ -31,7 +30,7 @@ fn tasks_reach_each_other_across_boards_and_no_other_network() {
             assert!(!asks(&cluster, from, to), "{from:?} reaches {to:?}");
         }
     }
-    // Somebody removes the links of a board's overlays.
+    // Delete one node's VXLAN links behind the agent's back.
     let links = cluster[1].run(&["ip", "-o", "link", "show", "type", "vxlan"]);
     let names = links
         .ok()
@@ -58,7 +57,7 @@ fn tasks_reach_each_other_across_boards_and_no_other_network() {
 }
 
 #[test]
-fn a_container_without_a_service_is_found_by_name_on_every_board() {
+fn standalone_container_resolves_by_name_on_every_node() {
     let cluster = Cluster::of(1, 1);
     cluster.load("busybox");
     cluster.load("web1");
@@ -99,7 +98,7 @@ fn a_container_without_a_service_is_found_by_name_on_every_board() {
     });
 }
 
-/// A running container is put on one more network, and is known there by then.
+/// Connects a running container to a second network and disconnects it. Its DNS names must follow.
 fn it_joins_and_leaves(cluster: &Cluster) {
     say(cluster, 0, "network create -d overlay --attachable back").ok();
     say(
@@ -130,7 +129,7 @@ fn it_joins_and_leaves(cluster: &Cluster) {
     say(cluster, 0, "rm -f clerk").ok();
 }
 
-/// Who is on the network, as every node tells it.
+/// Checks the peers and endpoints that `network inspect --verbose` reports on each node.
 fn is_inspected(cluster: &Cluster, container: &str) {
     for number in 0..2 {
         let inspected = || {
@@ -163,9 +162,9 @@ fn is_inspected(cluster: &Cluster, container: &str) {
     }
 }
 
-/// So `docker compose down` does it.
+/// `docker compose down` relies on this.
 #[test]
-fn a_network_goes_right_after_its_last_container() {
+fn network_can_be_removed_right_after_its_last_container() {
     let cluster = Cluster::of(1, 1);
     cluster.load("busybox");
     for (number, name) in ["front", "back"].into_iter().enumerate() {
@@ -182,7 +181,7 @@ fn a_network_goes_right_after_its_last_container() {
 }
 
 #[test]
-fn overlays_are_cut_from_the_swarms_pool_until_they_are_pruned() {
+fn overlay_subnets_come_from_the_default_pool_and_can_be_pruned() {
     let board = Board::start("one");
     let init = ["swarm", "init", "--default-addr-pool", "10.200.0.0/16"];
     let size = ["--default-addr-pool-mask-length", "26"];
@@ -204,7 +203,7 @@ fn overlays_are_cut_from_the_swarms_pool_until_they_are_pruned() {
 }
 
 #[test]
-fn a_service_has_the_address_and_the_ports_that_it_asks_for() {
+fn service_gets_its_fixed_address_and_port_range() {
     let cluster = Cluster::of(1, 1);
     cluster.load("web1");
     let create = |number, line: &str| say(&cluster, number, &format!("network create {line}"));
@@ -231,7 +230,7 @@ fn a_service_has_the_address_and_the_ports_that_it_asks_for() {
 }
 
 #[test]
-fn a_port_at_loopback_is_no_neighbours() {
+fn port_published_on_loopback_is_unreachable_from_the_lan() {
     let cluster = Cluster::apart(2);
     cluster[0].load("web1");
     say(&cluster, 0, "run -d -p 127.0.0.5:8000:8000 web:1").ok();
@@ -257,7 +256,7 @@ fn say(cluster: &Cluster, number: usize, line: &str) -> Ran {
     cluster[number].docker(&words)
 }
 
-/// One task on each of three boards, running and with an address.
+/// Waits for a running task with an address on each of three nodes and returns the tasks.
 pub(crate) fn tasks(cluster: &Cluster, network: &str) -> Vec<Task> {
     let filter = format!("label=com.docker.swarm.service.name=web-{network}");
     let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
