@@ -1,9 +1,11 @@
-//! The one loop that calls the engine.
+//! The engine loop: owns the engine, runs it on a dedicated thread and dispatches its effects. It
+//! makes no decisions itself.
 //!
-//! Owns the engine, on a thread of its own. Invariants: inputs are taken one
-//! at a time, in the order in which they came; what an effect's writes make
-//! durable is told back only after it is; an answer that the engine withheld
-//! until then reaches its asker, or the asker learns why not. Decides nothing.
+//! Invariants:
+//! - Inputs are processed one at a time, in arrival order.
+//! - The engine is notified of a write only after the write is durable.
+//! - A response that the engine holds back until then reaches the caller, or the caller gets an
+//!   error that explains why not.
 
 use super::keeper::Keeper;
 use super::swarm::Swarm;
@@ -26,40 +28,40 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Inputs that wait for the engine: a burst of fifty containers makes some two
-/// hundred; more makes the senders wait.
+/// Capacity of the engine's input queue. Starting 50 containers at once produces about 200 inputs.
+/// Senders wait when the queue is full.
 const INPUTS_MAX: usize = 1024;
-/// Batches of outward effects under way; the engine is far faster than they.
+/// Maximum number of queued effect batches. The engine produces them much faster than they are
+/// applied.
 const BATCHES_MAX: usize = 256;
-/// Applying the networks costs time for each, so a burst of changes is batched: the
-/// pause after one is 1 ms for so many networks, and at most so many ms.
+/// Applying the networks takes time per network, so bursts of changes are batched. The pause after
+/// an update is 1 ms per `NETWORKS_PER_REST_MS` networks, and at most `NETWORKS_REST_MS_MAX` ms.
 const NETWORKS_PER_REST_MS: usize = 4;
 const NETWORKS_REST_MS_MAX: u64 = 500;
-/// A swarm with no more networks never pauses.
+/// There is no pause in a swarm with at most this many networks.
 const UNBATCHED_NETWORKS: usize = 16;
 
 type Asker = Sender<Result<Answer>>;
 type Reading = Box<dyn FnOnce(View<'_>) + Send>;
 
-/// What the loop is told.
+/// A message to the engine loop.
 pub(super) enum Message {
     Input(Input),
     Request(Request, Asker),
     View(Reading),
-    /// The keys to the consensus log and the node's own, where the engine had
-    /// none yet.
+    /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
     Unlock(LogKeys, Arc<NodeKey>, Sender<Result<()>>),
-    /// The disk does not take what was to be stored.
+    /// A write to the engine's logs failed.
     NotStored(Error),
     Stop,
 }
 
-/// The way to the loop; clones lead to the same. A queue has memory for all that
-/// may wait from its beginning: in boxes, that is for pointers only.
+/// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
+/// its full capacity up front.
 #[derive(Clone)]
 pub(super) struct Spine(Sender<Box<Message>>);
 
-/// What goes out of the loop, in order.
+/// Effects for the network and the executor, applied in field order.
 struct Batch {
     underlay: Option<Underlay>,
     networks: Option<Vec<Network>>,
@@ -68,7 +70,8 @@ struct Batch {
 }
 
 impl Batch {
-    /// Of what is told as a whole, the latest is true.
+    /// Merges a later batch into this one. Full-state updates replace older ones, and steps are
+    /// appended.
     fn add(&mut self, next: Self) {
         self.underlay = next.underlay.or(self.underlay.take());
         self.networks = next.networks.or(self.networks.take());
@@ -84,7 +87,7 @@ impl Spine {
     }
 
     pub(super) async fn send(&self, message: Message) {
-        // Closed only after the end.
+        // The channel closes only after the loop has stopped.
         let _ = self.0.send(Box::new(message)).await;
     }
 
@@ -92,29 +95,31 @@ impl Spine {
         let _ = self.0.send_blocking(Box::new(message));
     }
 
-    /// Tells if there is room; for what is said again anyway.
+    /// Sends the message unless the queue is full. Use it only for messages that are repeated
+    /// anyway.
     pub(super) fn try_send(&self, message: Message) {
         let _ = self.0.try_send(Box::new(message));
     }
 
-    /// Asks the engine; resolves when the answer is durable.
+    /// Sends a request to the engine and waits for the response, which is sent once the result is
+    /// durable.
     pub(super) async fn request(&self, request: Request) -> Result<Answer> {
         let (asker, answer) = bounded(1);
         self.send(Message::Request(request, asker)).await;
         answer.recv().await.unwrap_or_else(|_| Err(stopping()))
     }
 
-    /// Gives the engine keys that it had not.
+    /// Gives the engine the keys that it was started without.
     ///
     /// # Errors
-    /// When the log does not open with them; then nothing is changed.
+    /// Fails, without changing anything, if the keys do not decrypt the log.
     pub(super) async fn unlock(&self, keys: LogKeys, node: Arc<NodeKey>) -> Result<()> {
         let (asker, answer) = bounded(1);
         self.send(Message::Unlock(keys, node, asker)).await;
         answer.recv().await.unwrap_or_else(|_| Err(stopping()))
     }
 
-    /// Reads the engine's tables at one moment.
+    /// Runs `read` on a consistent view of the engine's state.
     pub(super) async fn view<T, F>(&self, read: F) -> T
     where
         T: Send + 'static,
@@ -127,7 +132,7 @@ impl Spine {
         self.send(Message::View(reading)).await;
         match from.recv().await {
             Ok(value) => value,
-            // The agent ends: the request that asks ends with it.
+            // The agent is exiting, and the calling request ends with it.
             Err(_) => std::future::pending().await,
         }
     }
@@ -137,7 +142,7 @@ fn stopping() -> Error {
     Error::unavailable("the agent is stopping")
 }
 
-/// The loop's own state.
+/// The state of the engine loop.
 pub(super) struct Loop {
     engine: Engine,
     keeper: Keeper,
@@ -149,15 +154,15 @@ pub(super) struct Loop {
     askers: BTreeMap<Ticket, Asker>,
     tickets: u64,
     wake_at: Option<Millis>,
-    /// What this node is to the others, as it was last handed on.
+    /// The node ID and data path port last sent to the network module.
     underlay: Option<Underlay>,
-    /// (id, version) of the cluster's networks as they were last handed on.
+    /// The ID and version of each cluster network, as last sent to the network module.
     networks: Vec<(String, u64)>,
-    /// They are not handed on again before then, unless a task or a route needs them.
+    /// Networks are not sent again before this time, unless a task or a route needs them.
     networks_rest_until: Millis,
-    /// They were not compared in the last step.
+    /// Whether the last step skipped the check for network changes.
     are_networks_unchecked: bool,
-    /// The lease of fenced tasks as it was last handed on.
+    /// The lease of fenced tasks, as last sent to the executor.
     lease: Option<Millis>,
 }
 
@@ -191,10 +196,10 @@ impl Loop {
         }
     }
 
-    /// Begins on a thread of its own.
+    /// Starts the loop on its own thread.
     ///
     /// # Errors
-    /// When there can be no other thread.
+    /// Fails if the thread cannot be spawned.
     pub(super) fn start(
         self,
         messages: Receiver<Box<Message>>,
@@ -206,7 +211,7 @@ impl Loop {
             .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))
     }
 
-    /// Runs until it is told to stop.
+    /// Processes messages until `Message::Stop` arrives.
     fn run(mut self, messages: Receiver<Box<Message>>, observations: Receiver<Box<Observation>>) {
         self.step(Input::Wake);
         loop {
@@ -246,7 +251,7 @@ impl Loop {
         Ok(())
     }
 
-    /// When the engine wants to be woken.
+    /// Returns the next wake-up time: the engine's timer or the deferred network check.
     fn due(&self) -> Option<Instant> {
         let networks = Some(self.networks_rest_until).filter(|_| self.are_networks_unchecked);
         let left = self
@@ -280,7 +285,7 @@ impl Loop {
         self.wake_at = wake_at;
         let underlay = self.changed_underlay();
         let networks = self.changed_networks(routes.is_some() || !steps.is_empty());
-        // To make a container takes no network, and need not wait for any.
+        // Creating a container needs no network, so these steps bypass the queue.
         let is_early = |step: &Step| matches!(step, Step::Prepare(_));
         let (early, steps): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_early);
         for step in early {
@@ -288,7 +293,7 @@ impl Loop {
         }
         let is_news = underlay.is_some() || networks.is_some() || routes.is_some();
         if is_news || !steps.is_empty() {
-            // Bounded: when the world is slower than the engine, it waits.
+            // The queue is bounded: the engine blocks if effects are applied too slowly.
             let _ = self.batches.send_blocking(Batch {
                 underlay,
                 networks,
@@ -311,7 +316,7 @@ impl Loop {
         }
     }
 
-    /// Before what starts on it.
+    /// Sends a changed lease to the executor. Must run before the steps that start tasks under it.
     fn hand_on_lease(&mut self) {
         let lease = self.engine.lease();
         if let Some(until) = lease.filter(|_| lease != self.lease) {
@@ -320,7 +325,7 @@ impl Loop {
         self.lease = lease;
     }
 
-    /// What this node is to the others, if it is not as last handed on.
+    /// Returns the node ID and data path port if they changed since they were last sent.
     fn changed_underlay(&mut self) -> Option<Underlay> {
         let view = self.engine.view();
         let now = Underlay {
@@ -334,7 +339,7 @@ impl Loop {
         Some(now)
     }
 
-    /// The cluster's networks, if they are not as last handed on.
+    /// Returns the cluster's networks if they changed since they were last sent.
     fn changed_networks(&mut self, is_urgent: bool) -> Option<Vec<Network>> {
         self.are_networks_unchecked = !is_urgent && monotonic() < self.networks_rest_until;
         if self.are_networks_unchecked {
@@ -355,7 +360,7 @@ impl Loop {
         Some(self.engine.view().networks().into_iter().cloned().collect())
     }
 
-    /// Nobody who waits shall wait for a disk that is full.
+    /// Fails all pending requests with `error`, so that no caller waits on a full disk.
     fn tell_all(&mut self, error: &Error) {
         for asker in std::mem::take(&mut self.askers).into_values() {
             let _ = asker.try_send(Err(error.clone()));
@@ -363,12 +368,12 @@ impl Loop {
     }
 }
 
-/// Does what the engine wants done outside, in its order: who is where, before
-/// what starts there.
+/// Applies the engine's effects in order: underlay, networks and routes first, then the task steps
+/// that depend on them.
 async fn carry_out(batches: Receiver<Batch>, executor: Executor) {
     while let Ok(mut batch) = batches.recv().await {
-        // What came meanwhile replaces what was said before: a node that is slow
-        // to lead elsewhere would follow ever later.
+        // Merge all queued batches, so that newer state replaces older state. Otherwise a node that
+        // applies routes slowly would fall further and further behind.
         let waiting = std::iter::from_fn(|| batches.try_recv().ok());
         waiting.take(BATCHES_MAX).for_each(|next| batch.add(next));
         if let Some(underlay) = batch.underlay
@@ -397,7 +402,7 @@ fn perform(executor: &Executor, step: Step) {
     executor.perform(step);
 }
 
-/// A step without the spec that it carries.
+/// Formats a step for the log, without its spec.
 fn brief(step: &Step) -> String {
     match step {
         Step::Prepare(run) => format!("prepare {}", run.name),
@@ -410,8 +415,8 @@ fn brief(step: &Step) -> String {
     }
 }
 
-/// Milliseconds of the clock that the engine decides by: it runs on while the
-/// machine sleeps.
+/// Returns the engine's clock in milliseconds. This is `CLOCK_BOOTTIME`, which keeps running during
+/// suspend.
 pub(super) fn monotonic() -> Millis {
     let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let millis = i128::from(at.tv_sec) * 1000 + i128::from(at.tv_nsec) / 1_000_000;

@@ -1,7 +1,7 @@
-//! A manager's answer to a node that asks for a certificate.
+//! Handles certificate requests from nodes, on a manager.
 //!
-//! The leader judges and signs. Another manager asks the leader in the asker's
-//! stead: the asker needs to reach one manager only, whichever it is.
+//! The leader validates the request and signs the certificate. Other managers forward the request
+//! to the leader, so a node only needs to reach one manager.
 
 use super::Swarm;
 use super::about::{About, digests};
@@ -12,10 +12,10 @@ use crate::transport::{Admitted, JoinAnswer, JoinAsk, JoinReply};
 use skep_control::engine::{Answer, Contact, Joined, NodeJoin, Request};
 use std::net::SocketAddr;
 
-/// What this manager comes to.
+/// The result of handling a request on this manager.
 enum Outcome {
     Answered(JoinAnswer),
-    /// That one leads.
+    /// This manager is not the leader, and the request must go to this contact.
     AskLeader(Contact),
 }
 
@@ -54,7 +54,8 @@ impl Swarm {
         }
     }
 
-    /// Judged as a request like any other; signed when it is durable.
+    /// Submits the join to the engine as a normal request, and signs the certificate once it is
+    /// committed.
     async fn judge(&self, join: NodeJoin, ask: &JoinAsk) -> Result<Outcome> {
         let (node, addr) = (join.node.clone(), join.addr);
         let leads = self.0.spine.view(|view| view.is_leader()).await;

@@ -1,14 +1,15 @@
-//! What lies sealed on this node's disk, and `swarm unlock`.
+//! Autolock: encryption of this node's keys on disk, and `swarm unlock`.
 //!
-//! The managers' tables say under what key, and each manager does it for
-//! itself when that is agreed upon; the engine's loop is not kept waiting. Who
-//! asks a manager for it is answered when that manager's own disk is done.
-//! Invariant: only a member's disk is locked. So a locked one without a
-//! membership was just leaving, and has nothing to lose.
+//! The cluster state specifies the unlock key. Once a change is committed, each manager re-encrypts
+//! its own keys, without blocking the engine loop. The manager that handles the request responds
+//! when its own disk is updated.
 //!
-//! A locked manager has neither its log nor its key: its port stays closed,
-//! and the engine runs what it was last told. Unlocked, it goes on as after a
-//! start, without one.
+//! Invariant: only a member's keys are locked. A locked node without a membership was therefore
+//! leaving the swarm, and has nothing to lose.
+//!
+//! A locked manager can read neither its Raft log nor its node key. Its port stays closed, and the
+//! engine keeps running the last assignments. After an unlock it continues as if it had just
+//! started, without a restart.
 
 use super::{Swarm, lock};
 use crate::backend::parse_unlock_key;
@@ -20,17 +21,17 @@ use skep_control::view::NOT_A_MANAGER;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Between two tries of a disk that does not take it.
+/// Delay between attempts after a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Between two looks at whether it is done.
+/// Poll interval while waiting for the keys to be written.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Who asked for it waits no longer for the disk: the change is agreed upon.
+/// Maximum time that a request waits for the write. The change is already committed.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What waits for the disk.
+/// Key changes that are not yet written to disk.
 #[derive(Default)]
 pub(super) struct Sealing {
-    /// At most two: that a cluster is over, and what another one wants.
+    /// At most two entries: the reset from leaving a cluster, and the next cluster's setting.
     locks: VecDeque<Lock>,
     rekeyed: Option<LogKey>,
 }
@@ -51,7 +52,7 @@ impl Swarm {
         lock(&self.0.identity).is_locked()
     }
 
-    /// Takes what the engine wants; never waits.
+    /// Queues the key changes that the engine requests. Never blocks.
     pub(in super::super) fn seal(&self, wanted: Option<Lock>, rekeyed: Option<LogKey>) {
         if wanted.is_none() && rekeyed.is_none() {
             return;
@@ -67,13 +68,13 @@ impl Swarm {
         self.seal_now();
     }
 
-    /// Something may be sealed now that could not before.
+    /// Wakes the task that writes pending key changes.
     pub(super) fn seal_now(&self) {
-        // One that waits already is enough.
+        // One pending wake-up is enough.
         let _ = self.0.to_seal.0.try_send(());
     }
 
-    /// Runs as long as the agent does.
+    /// Writes pending key changes, retrying on errors. Runs for the lifetime of the agent.
     pub(super) async fn keep_sealed(self) {
         while self.0.to_seal.1.recv().await.is_ok() {
             while let Err(error) = self.seal_all().await {
@@ -97,7 +98,7 @@ impl Swarm {
                 return Ok(());
             };
             if wanted.key.is_some() && self.member().is_none() {
-                // It is being founded: as soon as it is.
+                // `swarm init` is in progress. Lock the keys once this node is a member.
                 return Ok(());
             }
             self.obey(wanted.clone()).await?;
@@ -106,8 +107,8 @@ impl Swarm {
         }
     }
 
-    /// Changes this node's secrets. A slow card holds up nobody who asks about
-    /// the node meanwhile.
+    /// Applies `change` to a copy of the vault on a blocking thread, so that a slow disk does not
+    /// block readers of the node's identity.
     async fn change<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut Vault) -> Result<T> + Send + 'static,
@@ -144,10 +145,10 @@ impl Swarm {
         Ok(())
     }
 
-    /// Resolves when this manager's disk is sealed as its tables say.
+    /// Waits until this manager's keys on disk match the cluster's autolock setting.
     ///
     /// # Errors
-    /// When the disk does not take it.
+    /// Fails if they are not written within `PATIENCE`.
     pub(super) async fn sealed(&self) -> Result<()> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -169,7 +170,7 @@ impl Swarm {
         }
     }
 
-    /// `swarm unlock`.
+    /// Handles `swarm unlock`.
     pub(in super::super) async fn unlock(&self, text: &str) -> Result<()> {
         let _turn = self.0.turn.lock().await;
         if !self.is_locked() {
@@ -201,7 +202,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Gives the engine the keys that this node has now.
+    /// Gives the engine this node's current keys.
     pub(super) async fn give_keys(&self) -> Result<()> {
         let (keys, node) = {
             let identity = lock(&self.0.identity);
@@ -214,7 +215,7 @@ impl Swarm {
     }
 }
 
-/// Docker's words on a worker, and on a manager that is locked.
+/// Returns Docker's error for a manager command on a worker or a locked manager.
 pub(super) fn not_a_manager() -> Error {
     Error::unavailable(
         "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster \

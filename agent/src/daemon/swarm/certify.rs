@@ -1,11 +1,11 @@
-//! This node's certificates: renewed long before they run out, for the role
-//! that is wanted, of the authority that signs now.
+//! Renews this node's certificate: well before it expires, when the desired role changes, and when
+//! the signing CA changes.
 //!
-//! A leader issues its own; everybody else asks managers, and so does a node
-//! whose certificate ran out while it was off. Only a manager whose own ran
-//! out, with nobody left whose did not, issues it from its tables, for no
-//! other would talk to it. A board without a clock does not know how long it
-//! was off: it believes a manager that refuses its certificate as run out.
+//! The leader issues its own certificate. All other nodes request one from the managers, even if
+//! theirs expired while they were off. A manager whose certificate has expired, and that cannot get
+//! a new one from another manager, issues one from its own copy of the cluster state, because peers
+//! would otherwise reject it. A node without an RTC does not know how long it was off, so it trusts
+//! a manager that rejects its certificate as expired.
 
 use super::about::{About, digests};
 use super::{Swarm, lock};
@@ -22,44 +22,44 @@ use std::time::{Duration, Instant};
 
 use super::super::spine::Spine;
 
-/// Longest sleep of who waits for a certificate to come of age: clocks jump.
+/// Maximum sleep while waiting for the renewal time, because the clock can jump.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
-/// Between two looks at who has a certificate of the new root.
+/// Poll interval during a CA rotation, to check which nodes have a certificate from the new root.
 const ROTATION_LOOK: Duration = Duration::from_millis(500);
-/// After the first try that failed; doubles with each.
+/// Initial retry delay. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(500);
-/// Half of the managers may be away for long; asking is cheap.
+/// Maximum retry delay. Half of the managers may be down for a long time, but retries are cheap.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Between two certificates that are asked for on a manager's word: one whose
-/// clock is years ahead refuses each of them.
+/// Minimum time between renewals triggered by a manager's expiry report. A manager whose clock is
+/// years ahead rejects every certificate.
 const HEED_EVERY: Duration = Duration::from_secs(3600);
 
-/// What managers say of this node's certificate.
+/// Tracks reports from managers that this node's certificate has expired.
 #[derive(Default)]
 pub(super) struct Expiry {
-    /// That it has run out.
+    /// Whether a manager has reported the certificate as expired.
     is_said: bool,
-    /// When that last brought another.
+    /// When such a report last led to a renewal.
     heeded: Option<Instant>,
 }
 
-/// What a manager's tables say of its cluster.
+/// A copy of the parts of a manager's cluster state that certificate handling needs.
 pub(super) struct Tables {
     pub(super) cluster: Cluster,
     pub(super) managers: Vec<Contact>,
     pub(super) leads: bool,
-    /// What every node has.
+    /// The TLS information of every node.
     pub(super) certified: Vec<TlsDescription>,
 }
 
-/// What managers say to who asks for another certificate.
+/// The managers' response to a renewal request.
 enum Asked {
     Admitted(Box<Admitted>),
     NotAMember,
 }
 
-/// The cluster as this manager's tables have it.
+/// Reads `Tables` from the cluster state. Returns `None` if this node is not a manager.
 pub(super) async fn tables(spine: &Spine) -> Option<Tables> {
     spine
         .view(|view| {
@@ -77,7 +77,7 @@ pub(super) async fn tables(spine: &Spine) -> Option<Tables> {
         .await
 }
 
-/// The same for who cannot do without.
+/// Like `tables`, but fails if this node is not a manager.
 pub(super) async fn managed(spine: &Spine) -> Result<Tables> {
     let tables = tables(spine).await;
     tables.ok_or_else(|| Error::unavailable("this node manages no swarm"))
@@ -88,7 +88,8 @@ impl Swarm {
         lock(&self.0.identity).clock.clone()
     }
 
-    /// Runs as long as the agent does.
+    /// Renews the certificate when it is due and advances CA rotations. Runs for the lifetime of
+    /// the agent.
     pub(super) async fn keep_certified(self) {
         let mut pause = RETRY_MIN;
         loop {
@@ -105,13 +106,13 @@ impl Swarm {
                             pause = RETRY_MIN;
                             continue;
                         }
-                        // Whoever signs has a clock that is weeks behind this
-                        // one: what it issues is due at once, and would be
-                        // asked for, and written to the card, without end.
+                        // The signer's clock is weeks behind ours, so a new certificate is due at
+                        // once. Back off, or we would request and store certificates in an endless
+                        // loop.
                         pause = (pause * 2).min(SLEEP_MAX);
                         pause
                     }
-                    // It left its swarm meanwhile.
+                    // The node has left the swarm in the meantime.
                     Err(_) if self.member().is_none() => SLEEP_MAX,
                     Err(error) => {
                         self.not_renewed(&error);
@@ -140,7 +141,8 @@ impl Swarm {
         }
     }
 
-    /// That member refuses this node's certificate as one that has run out.
+    /// Handles a rejection of this node's certificate as expired by the node `by`. Triggers a
+    /// renewal if that node is a manager.
     pub(super) async fn hear_of_expiry(&self, by: &NodeId) {
         let Some(member) = self.member() else { return };
         let managers = self.managers(&member).await;
@@ -153,7 +155,7 @@ impl Swarm {
         }
     }
 
-    /// Takes other authorities over into what is kept.
+    /// Stores the currently trusted CA certificates in the membership record, if they changed.
     async fn believe(&self) -> Result<()> {
         let _turn = self.0.turn.lock().await;
         let trusted = lock(&self.0.trust)
@@ -174,7 +176,7 @@ impl Swarm {
         .await
     }
 
-    /// How long this node's certificate will do; `None` without one.
+    /// Returns the time until renewal is due, or `None` if this node is not a member.
     fn due(&self) -> Option<Duration> {
         let member = self.member().filter(|_| !self.is_removed())?;
         let Ok(certificate) = member.certificate() else {
@@ -226,8 +228,8 @@ impl Swarm {
         }
     }
 
-    /// Gets another certificate from the managers, or hears that this node
-    /// has no right to one any more.
+    /// Requests a new certificate from the managers. Handles this node's removal if they reply that
+    /// it is no longer a member.
     pub(super) async fn ask_for(&self, member: &Membership, role: NodeRole) -> Result<()> {
         match self.ask_managers(member, role).await? {
             Asked::Admitted(admitted) => self.renewed(admitted.membership(member.addr)).await,
@@ -238,7 +240,7 @@ impl Swarm {
         }
     }
 
-    /// Asks one manager after the other.
+    /// Tries each manager in turn.
     async fn ask_managers(&self, member: &Membership, wants: NodeRole) -> Result<Asked> {
         let transport = self.transport();
         let transport = transport.ok_or_else(|| Error::unavailable("the port is not open"))?;
@@ -246,7 +248,7 @@ impl Swarm {
         let ask = self.ask(None, member.addr, wants, Availability::Active)?;
         let managers = self.managers(member).await;
         let mut asked = BTreeSet::new();
-        // Without a certificate nobody tells it where they have moved meanwhile.
+        // Try every known address: without a valid certificate, this node gets no address updates.
         let places = managers.iter().flat_map(|it| transport.places(it));
         let places: Vec<_> = places.filter(|place| asked.insert(*place)).collect();
         let mut last = Error::unavailable("no manager is known");
@@ -261,7 +263,8 @@ impl Swarm {
         Err(last)
     }
 
-    /// The other managers: as this node was last told, then as it was when certified.
+    /// Returns the other managers: the current list first, then the list stored with the
+    /// certificate.
     async fn managers(&self, member: &Membership) -> Vec<Contact> {
         let mut managers = self.0.spine.view(|view| view.managers()).await;
         managers.extend(member.managers.iter().cloned());
@@ -270,7 +273,7 @@ impl Swarm {
         managers
     }
 
-    /// A question for a certificate.
+    /// Builds a certificate request.
     pub(super) fn ask(
         &self,
         token: Option<String>,
@@ -292,10 +295,10 @@ impl Swarm {
         })
     }
 
-    /// Gives this manager of a new cluster its first certificate.
+    /// Issues the first certificate of this manager in a new cluster.
     pub(super) async fn certify_itself(&self, addr: SocketAddr) -> Result<()> {
         let member = match (self.issue_own(addr).await, self.member()) {
-            // A survivor does not wait for a server outside: it has one.
+            // After `--force-new-cluster`, keep the old certificate if an external CA fails.
             (Err(error), Some(member)) => {
                 log::warn!("{error}: this node keeps its certificate");
                 let managers = managed(&self.0.spine).await?.managers;
@@ -311,13 +314,13 @@ impl Swarm {
         self.take(member).await
     }
 
-    /// Issues this manager's certificate from its own tables.
+    /// Issues this manager's certificate from its own copy of the cluster state.
     async fn issue_own(&self, addr: SocketAddr) -> Result<Membership> {
         let tables = managed(&self.0.spine).await?;
         let (cluster, role) = (tables.cluster, NodeRole::Manager);
         let request = lock(&self.0.identity).key()?.request()?;
         let life = cluster.spec.ca_config.node_cert_expiry;
-        // With the key at hand, no server outside keeps managers from meeting.
+        // Sign locally if possible, so that an external CA outage cannot keep managers apart.
         let chain_pem = match cluster.ca_key_pem.is_empty() {
             true => self.issue(&cluster, &request, role, life).await?,
             false => self.issue_here(&cluster, &request, role, life)?,
@@ -332,7 +335,7 @@ impl Swarm {
         })
     }
 
-    /// Takes another certificate, unless this node left while it was issued.
+    /// Installs a renewed certificate, unless this node left the swarm while it was being issued.
     async fn renewed(&self, member: Membership) -> Result<()> {
         let _turn = self.0.turn.lock().await;
         let now = self.member();
@@ -342,7 +345,7 @@ impl Swarm {
         self.take(member).await
     }
 
-    /// For who holds the turn.
+    /// Installs the membership and notifies the engine. The caller must hold the `turn` lock.
     async fn take(&self, member: Membership) -> Result<()> {
         let role = member.certificate()?.role;
         self.enter(member).await?;
@@ -358,13 +361,14 @@ impl Swarm {
     }
 }
 
-/// Whether its certificate is of the authority that signs now, the first.
+/// Returns whether the member's certificate was issued by the current signing CA, which is the
+/// first in `ca_certs_pem`.
 fn is_of_signer(member: &Membership) -> bool {
     let of = |pem: &str, nth: usize| {
         let chain = certificates(pem).ok()?;
         chain.get(nth).map(digest)
     };
     let signer = member.ca_certs_pem.first().and_then(|pem| of(pem, 0));
-    // Nobody says who signs: nothing to be done.
+    // With no known signing CA, there is no reason to renew.
     signer.is_none() || of(&member.chain_pem, 1) == signer
 }

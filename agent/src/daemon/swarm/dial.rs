@@ -1,9 +1,9 @@
-//! Streams to other nodes' APIs.
+//! Opens streams to other nodes' APIs.
 //!
-//! A node that lost power says nothing, and its connection looks well for
-//! seconds. That another one leads is known sooner: a request to the leader
-//! that was not answered yet ends then. A stream on which it has answered once is
-//! kept: after a stall, a former leader still reports what became of a write.
+//! When a node loses power, its connection appears healthy for several seconds. A leader change is
+//! detected sooner, so an unanswered request to the old leader is aborted at that point. Once a
+//! response has started, the stream is kept: after a stall, a former leader still reports the
+//! outcome of a write.
 
 use super::Swarm;
 use crate::backend::Duplex;
@@ -20,14 +20,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// Between two looks at who leads, while an answer is waited for.
+/// Interval between leader checks while waiting for a response.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Looks in a row that show no lead of the node that was asked: one that
-/// handed over still answers what it had begun.
+/// Number of consecutive checks that must show that the peer is no longer the leader. A leader that
+/// handed over still completes the requests that it had started.
 const LOOKS_MIN: u32 = 4;
 
 impl Swarm {
-    /// A stream to another node's API.
+    /// Opens a stream to another node's API.
     pub(in super::super) async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
         let transport = self.transport();
         let transport = transport
@@ -52,7 +52,7 @@ impl Swarm {
             .await
     }
 
-    /// Resolves when the node does not lead any more, as far as is known here.
+    /// Resolves when this node no longer sees `node` as the leader.
     async fn deposed(self, node: NodeId) {
         let mut looks = 0;
         while looks < LOOKS_MIN {
@@ -65,10 +65,10 @@ impl Swarm {
     }
 }
 
-/// A stream on which the leader was asked.
+/// A stream to the leader. A read fails if leadership changes before the response starts.
 struct Asked {
     stream: Stream,
-    /// Ends when it is deposed; `None` once it answers.
+    /// Completes when the peer loses leadership. `None` once the response has started.
     watch: Option<Task<()>>,
 }
 

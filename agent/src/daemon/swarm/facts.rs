@@ -1,4 +1,4 @@
-//! What there is to say of this node's place, and where others are.
+//! Reports this node's swarm status, and locates the leader and the nodes of tasks.
 
 use super::join::Joining;
 use super::{Swarm, lock};
@@ -8,16 +8,16 @@ use skep_control::engine::{Contact, Request, View, WAS_REMOVED};
 use skep_control::model::Task;
 use skep_control::view::LOCKED;
 
-/// What the engine knows of it.
+/// The engine's part of the swarm status.
 struct Told {
     is_manager: bool,
-    /// Why it has no part in the agreement, as a manager that cannot read it.
+    /// Why this manager does not participate in Raft, such as an unreadable log.
     trouble: Option<String>,
     managers: Vec<(String, String)>,
 }
 
 impl Swarm {
-    /// For `info`.
+    /// Returns the swarm section of `info`.
     pub(in super::super) async fn facts(&self) -> SwarmFacts {
         let Some(member) = self.member() else {
             return self.outside();
@@ -58,7 +58,7 @@ impl Swarm {
         }
     }
 
-    /// In no swarm, or not yet.
+    /// Returns the status of a node that is not in a swarm, or is still joining one.
     fn outside(&self) -> SwarmFacts {
         match &*lock(&self.0.joining) {
             Joining::No => SwarmFacts::default(),
@@ -100,7 +100,7 @@ impl Swarm {
         self.0.spine.request(Request::Barrier).await.map(drop)
     }
 
-    /// Which other node has a task or a container.
+    /// Returns the node that has the given task or container, unless it is this node.
     pub(in super::super) async fn place_of(&self, what: &str) -> Option<Contact> {
         let what = what.trim_start_matches('/').to_owned();
         self.0
@@ -131,8 +131,8 @@ fn whereabouts(view: View<'_>, what: &str) -> Option<Contact> {
     view.contact(node)
 }
 
-/// By full id, by name, then by a prefix of an id that only one has. Tasks
-/// come newest first, so that a short name is its newest attempt's.
+/// Finds a task by full ID, by name, then by unique ID prefix. `tasks` is sorted newest first, so a
+/// short name matches its latest attempt.
 fn found<'a>(tasks: &'a [Task], what: &str) -> Option<&'a Task> {
     if what.is_empty() {
         return None;

@@ -1,8 +1,7 @@
-//! Secrets and configs: from any manager that has them to the node whose task
-//! is to run with them.
+//! Transfers secrets and configs from any manager that has them to the node whose task needs them.
 //!
-//! Invariant: a manager gives a file only to a node that it wants to run a
-//! task with it now, as the node's certificate says who asks.
+//! Invariant: a manager sends a file only to a node that is currently assigned a task that uses it.
+//! The node is identified by its certificate.
 
 use super::Swarm;
 use crate::error::{Error, Result};
@@ -16,20 +15,20 @@ use smol::future::or;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use std::time::Duration;
 
-/// For one manager's answer: the largest file over a slow link.
+/// Timeout for one manager's response. It allows for the largest file over a slow link.
 const ANSWER: Duration = Duration::from_secs(20);
-/// What an answer has beside the content, in bytes.
+/// Maximum size of a response's framing, in bytes.
 const FRAME: u64 = 64;
 
 impl Swarm {
-    /// Answers the executor's questions, each for itself.
+    /// Serves the executor's requests, each in its own task.
     pub(in super::super) async fn bring_all(self, asks: Receiver<Ask>) {
         while let Ok(ask) = asks.recv().await {
             crate::threads::spawn(self.clone().serve(ask)).detach();
         }
     }
 
-    /// Whoever asked may have given up.
+    /// Handles one request. Send errors are ignored, because the caller may have given up.
     async fn serve(self, ask: Ask) {
         match ask {
             Ask::File { file, answer } => {
@@ -81,7 +80,8 @@ impl Swarm {
         Err(why)
     }
 
-    /// `None`: that manager knows of no task here that is to have it.
+    /// Fetches a file from one manager. Returns `None` if that manager knows of no task on this
+    /// node that uses it.
     async fn fetch(&self, manager: &Contact, file: &FileId) -> Result<Option<Content>> {
         let transport = self.transport();
         let transport =
@@ -100,7 +100,7 @@ impl Swarm {
         postcard::from_bytes(&bytes).map_err(|e| Error::unavailable(format!("its answer: {e}")))
     }
 
-    /// Another node asks for a file.
+    /// Serves another node's request for a file.
     pub(super) async fn give_file(self, to: NodeId, stream: Stream) {
         let patience = async {
             smol::Timer::after(ANSWER).await;
@@ -134,7 +134,8 @@ fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<Content> 
     })
 }
 
-/// The leader first: what it wants the others may not know yet.
+/// Returns the other managers. The leader is first, because the rest may not have its latest
+/// assignments.
 pub(super) fn managers(view: View<'_>) -> Vec<Contact> {
     let leader = view.leader();
     let mut managers = view.managers();

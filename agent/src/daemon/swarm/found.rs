@@ -1,7 +1,7 @@
-//! `swarm init`: a swarm of this node alone.
+//! `swarm init`: creates a single-node swarm.
 //!
-//! The engine's tables come first: a node that goes down in between finds
-//! itself a manager without a certificate, and issues one at its next start.
+//! The cluster state is written before the certificate. A node that crashes in between restarts as
+//! a manager without a certificate, and issues one then.
 
 use super::autolock::not_a_manager;
 use super::place::Place;
@@ -12,7 +12,7 @@ use skep_control::engine::{Answer, Founding, Input, Request, SwarmInit};
 use skep_control::model::CaConfig;
 
 impl Swarm {
-    /// Begins a swarm, or saves what is left of one.
+    /// Creates a swarm or, with `--force-new-cluster`, recovers one from this manager's state.
     pub(in super::super) async fn found(&self, mut init: Box<SwarmInit>) -> Result<Answer> {
         if lock(&self.0.joining).is_pending() {
             return Err(already());
@@ -21,7 +21,7 @@ impl Swarm {
             .with_data_path(&init.data_path_addr)?;
         init.advertise_addr = place.addr.to_string();
         if let Some(ip) = place.data_path {
-            // It may have been asked for by its interface.
+            // The user may have specified an interface name.
             init.data_path_addr = ip.to_string();
         }
         if init.data_path_port == 0 {
@@ -30,7 +30,7 @@ impl Swarm {
         let member = self.member();
         if member.is_none() {
             init.founding = self.founding(&mut init.spec.ca_config)?;
-            // Before anything is agreed upon: a port that is taken refuses it.
+            // Open the port before committing anything, so that a port in use fails the request.
             self.open(place.listen, None)?;
         } else if !init.force_new_cluster {
             return Err(already());
@@ -38,7 +38,7 @@ impl Swarm {
             return Err(not_a_manager());
         }
         let answered = self.0.spine.request(Request::SwarmInit(init)).await;
-        // Refused beside another one that is under way: that one's port stays.
+        // If a concurrent `swarm init` made this node a member, its port must stay open.
         let is_member = self.0.spine.view(|view| view.is_member()).await;
         if answered.is_err() && member.is_none() && !is_member {
             self.close().await;
@@ -49,7 +49,8 @@ impl Swarm {
         Ok(answer)
     }
 
-    /// What a new cluster is made of. Its key does not stay in the spec.
+    /// Creates or loads the CA for a new cluster, and removes its certificate and key from the
+    /// spec.
     fn founding(&self, wish: &mut CaConfig) -> Result<Founding> {
         let certificate = std::mem::take(&mut wish.signing_ca_cert);
         let key = std::mem::take(&mut wish.signing_ca_key);
@@ -71,7 +72,7 @@ impl Swarm {
         })
     }
 
-    /// This manager is at `place` from now on.
+    /// Stores this manager's addresses, issues its certificate and notifies the engine.
     async fn settle(&self, place: Place) -> Result<()> {
         let addr = place.addr;
         self.keep_place(place).await?;
@@ -80,7 +81,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// A node that went down between its tables and its certificate.
+    /// Completes a `swarm init` that crashed after writing the cluster state but before the
+    /// certificate.
     pub(super) async fn finish_founding(&self) -> Result<()> {
         let is_manager = self.0.spine.view(|view| view.is_manager()).await;
         if !is_manager || self.member().is_some() {
@@ -93,7 +95,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Makes it durable where this node is.
+    /// Stores this node's addresses durably.
     pub(super) async fn keep_place(&self, place: Place) -> Result<()> {
         let data_dir = self.0.flags.data_dir.clone();
         let saved = place.clone();

@@ -1,5 +1,5 @@
-//! Containers' frames through the one port: the network's organ has them, the
-//! transport brings them.
+//! Connects the userspace overlay to the QUIC transport, which tunnels containers' Ethernet frames
+//! through the swarm port.
 
 use super::Swarm;
 use crate::network::Courier;
@@ -7,7 +7,7 @@ use crate::transport::Landing;
 use skep_control::engine::Contact;
 use std::sync::Arc;
 
-/// The port, while it is open.
+/// Sends frames through the transport. Drops them while the port is closed.
 struct ThroughPort(Swarm);
 
 impl Courier for ThroughPort {
@@ -24,7 +24,7 @@ impl Swarm {
         self.0.ferries.set_courier(port);
     }
 
-    /// Takes in what other nodes bring.
+    /// Returns the callback that delivers frames received from other nodes.
     pub(super) fn landing(&self) -> Landing {
         let ferries = self.0.ferries.clone();
         Arc::new(move |from, vni, frame| ferries.land(from, vni, frame))

@@ -1,6 +1,7 @@
-//! One image, from whoever has it. All who want it at the same time wait for one
-//! fetch; it ends when none of them waits any more, and what it has got of a
-//! layer is there for the next.
+//! Fetches images and layers from other nodes.
+//!
+//! Concurrent requests for the same image share one fetch. The fetch is cancelled when no caller
+//! waits for it any more. Partly downloaded layers are kept for the next fetch.
 
 use super::super::Swarm;
 use super::find::{ASKED_MAX, NAMED, up};
@@ -22,45 +23,44 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Between two looks whether anybody still waits, or whether a layer that
-/// another fetch takes is there.
+/// Poll interval for cancellation, progress, and layers that another fetch is downloading.
 const LOOK: Duration = Duration::from_millis(200);
-/// A node that was just started hears of the others in this time: until then
-/// nobody has anything, which is no reason to give a task up.
+/// Time after startup in which this node learns about its peers. Until then an image may wrongly
+/// appear to be unavailable, so fetches are retried instead of failing the task.
 const SETTLING: Duration = Duration::from_secs(20);
-/// Between two tries meanwhile.
+/// Delay between retries during `SETTLING`.
 const AGAIN: Duration = Duration::from_secs(1);
-/// For a node to read a whole layer from its card, which makes the list: at
-/// least, and a second more for so many bytes.
+/// Base timeout for a chunk list, for which the peer reads the whole layer from disk. One second is
+/// added per `LIST_BYTES_PER_SECOND` bytes.
 const LIST: Duration = Duration::from_secs(60);
 const LIST_BYTES_PER_SECOND: u64 = 2 << 20;
-/// Bytes of a layer that are reckoned with where a bundle does not say how many.
+/// Assumed layer size, in bytes, when a bundle does not specify it.
 const LARGE: u64 = 2 << 30;
 
-/// For another node to bring an image: a large one over a slow link.
+/// Timeout for another node to fetch an image. It allows for a large image over a slow link.
 pub(super) const BRINGING: Duration = Duration::from_secs(6 * 3600);
 
-/// Words on how an image comes that wait to be heard; more are left out.
+/// Maximum number of queued progress messages. Further ones are dropped.
 const WORDS_MAX: usize = 4;
 
-/// A fetch that blocking calls take turns with.
+/// A fetch that is shared between blocking calls.
 type Shared = Arc<Mutex<Fetch>>;
 
-/// What others are to give.
+/// The item to fetch from other nodes.
 enum Wanted {
     Image(String, Option<Platform>),
-    /// Alone: its documents come otherwise, and say how many bytes it has.
+    /// A single layer and its size in bytes, if known. Its manifest comes from another source.
     Layer(Digest, Option<u64>),
 }
 
-/// A layer that others are asked for.
+/// A layer to download from peers.
 struct Sought {
     layer: Digest,
-    /// `None`: no document says its bytes.
+    /// The size in bytes, or `None` if no manifest specifies it.
     size: Option<u64>,
-    /// Then so many are reckoned with.
+    /// The size in bytes to assume if `size` is unknown.
     guess: u64,
-    /// If more of them lack, it is not to come.
+    /// The download is abandoned if more than this many bytes are missing.
     most: u64,
 }
 
@@ -86,7 +86,7 @@ impl fmt::Display for Wanted {
 }
 
 impl Swarm {
-    /// Brings an image for whoever waits at the other end of `to`.
+    /// Starts or joins a fetch of an image. Progress and the result are sent to `to`.
     pub(in super::super) fn want_image(
         &self,
         name: String,
@@ -115,17 +115,17 @@ impl Swarm {
             }
             let waiting = lock(&swarm.0.images.awaited).remove(&key);
             for to in waiting.into_iter().flatten() {
-                // Whoever waited may have given up.
+                // The receiver may have given up.
                 let _ = to.force_send(Came::Whole(fetched.clone()));
             }
         };
         crate::threads::spawn(fetching).detach();
     }
 
-    /// The same, for who can do nothing else meanwhile but hear how far it is.
+    /// Fetches an image and waits for it, passing progress to `hear`.
     ///
     /// # Errors
-    /// When no node has it, or it does not come.
+    /// Fails if no node has the image or the transfer fails.
     pub(in super::super::super) async fn bring_image(
         &self,
         name: &str,
@@ -136,10 +136,10 @@ impl Swarm {
             .await
     }
 
-    /// Brings one layer, which a bundle leaves out.
+    /// Fetches one layer that a bundle omits.
     ///
     /// # Errors
-    /// When no node has it, or it does not come.
+    /// Fails if no node has the layer or the transfer fails.
     pub(in super::super::super) async fn bring_layer(
         &self,
         layer: Digest,
@@ -166,11 +166,11 @@ impl Swarm {
         }
     }
 
-    /// The same before a task wants it: unless a person has brought it here, it may
-    /// go by itself as if a task had.
+    /// Fetches an image before a task needs it. Like a task's image, it may later be garbage
+    /// collected, unless a user had already pulled or loaded it here.
     ///
     /// # Errors
-    /// Also when the store fails.
+    /// Fails if the fetch or the image store fails.
     pub(super) async fn prefetch_image(&self, name: &str) -> Result<()> {
         let (store, wanted) = (self.0.images.store.clone(), name.to_owned());
         let was_brought = crate::threads::unblock(move || {
@@ -185,17 +185,17 @@ impl Swarm {
         let (store, wanted) = (self.0.images.store.clone(), name.to_owned());
         let noted = crate::threads::unblock(move || {
             let image = store.resolve(&wanted, None)?;
-            // The longest unused goes first, and this one is about to be used.
+            // Eviction is least recently used first, and this image is about to be used.
             store.note_use(&image.id, "");
             store.came_by_itself(&image.target.digest)
         });
         Ok(noted.await?)
     }
 
-    /// Has a node bring an image, whether or not a task there wants it.
+    /// Makes a node fetch an image, whether or not a task there needs it.
     ///
     /// # Errors
-    /// That node's, or that it is not reached.
+    /// Fails if the node is unreachable or its fetch fails.
     pub(in super::super::super) async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
         let is_here = {
             let to = to.node.clone();
@@ -245,7 +245,7 @@ impl Swarm {
         }
     }
 
-    /// There is no other node, as far as is known; a worker has a manager.
+    /// Returns whether this is the only known node. A worker is never alone: it has a manager.
     async fn is_alone(&self) -> bool {
         let alone = self.0.spine.view(|view| {
             let is_only_manager = view.is_manager() && view.state().nodes().nth(1).is_none();
@@ -266,7 +266,7 @@ impl Swarm {
         let called = Some(named.clone());
         let fetch = crate::threads::unblock(move || store.fetch(target, called, platform)).await;
         let shared: Shared = Arc::new(Mutex::new(fetch));
-        // Dropped after all others.
+        // Declared first, so that this reference is dropped last.
         let _last = EndsElsewhere::new(shared.clone());
         let fetch = shared;
         let sources = self.fetch_documents(&fetch, target, &familiar).await?;
@@ -301,7 +301,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// No manifest leads to the layer, and nobody says who has it: all are asked.
+    /// Fetches a layer without a manifest. Nodes do not advertise single layers, so every live node
+    /// is a candidate, up to `ASKED_MAX`.
     async fn fetch_alone(&self, key: &str, layer: Digest, size: Option<u64>) -> Result<()> {
         let mut others = self.0.spine.view(up).await;
         others.truncate(ASKED_MAX);
@@ -311,10 +312,10 @@ impl Swarm {
         let store = self.0.images.store.clone();
         let fetch = crate::threads::unblock(move || store.fetch(layer, None, None)).await;
         let shared: Shared = Arc::new(Mutex::new(fetch));
-        // Dropped after all others.
+        // Declared first, so that this reference is dropped last.
         let _last = EndsElsewhere::new(shared.clone());
         let fetch = shared;
-        // Without it others still give what a task here runs.
+        // Without a grant, peers still serve layers that this node's tasks use.
         let grant = self.ask_grant(layer).await;
         let sought = Sought::new(layer, size);
         let fetched = self.fetch_layer(key, &fetch, &sought, &others).await;
@@ -333,7 +334,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// Brings the documents; gives who has the image, as far as is known.
+    /// Fetches the image's index, manifest and config. Returns the nodes that are likely to have
+    /// its layers.
     async fn fetch_documents(
         &self,
         fetch: &Shared,
@@ -370,7 +372,7 @@ impl Swarm {
             };
             let kept = with(fetch, move |fetch| fetch.keep_document(digest, &document)).await;
             match kept {
-                // Who has one has the rest, most often.
+                // A node that has one document usually has the rest.
                 Ok(()) => sources.extend(others.into_iter().find(|node| node.node == from)),
                 Err(error) if error.kind == Kind::Invalid => {
                     log::warn!("node {from} gave a wrong document {digest}: {error}");
@@ -379,11 +381,12 @@ impl Swarm {
                 Err(error) => return Err(error),
             }
         }
-        // Who gave a document may still wait for the layers itself, and who has
-        // them may not have said so yet.
+        // A node that served a document may still be downloading the layers, and a node that has
+        // them may not have advertised that yet.
         let (named, mut others) = self.holders(target).await;
         others.truncate(if named.is_empty() { ASKED_MAX } else { 0 });
-        // Who has its layers only unpacked says its id, and may be all that is left.
+        // A node that has only the unpacked layers advertises the image ID. It may be the last
+        // source.
         let id = with(fetch, Fetch::id).await?;
         let (unpacked, _) = self.holders(id).await;
         for node in named.into_iter().chain(unpacked).chain(others) {
@@ -394,9 +397,9 @@ impl Swarm {
         Ok(sources)
     }
 
-    /// Brings a packed layer, or what was packed in it: where layers here have so much of
-    /// that that fewer bytes lack, and where nobody gives the former. Returns which it
-    /// was.
+    /// Fetches a layer, compressed or uncompressed. Uses the uncompressed form if reusing local
+    /// data makes it the smaller download, or if no node serves the compressed blob. Returns the
+    /// digest of the form that was fetched.
     async fn fetch_either(
         &self,
         key: &str,
@@ -409,7 +412,7 @@ impl Swarm {
         if let Some((digest, 0)) = content
             && size > PART_BYTES
         {
-            // No older version of it is here, but another image may have much of it.
+            // No older version of the layer is here, but another image may share much of it.
             let question = Question::Sample(digest);
             let told = self.ask_all::<Vec<u8>>(sources, &question, 1, NAMED);
             if let Some((_, sample)) = told.await.pop() {
@@ -422,7 +425,7 @@ impl Swarm {
             ..Sought::new(digest, None)
         };
         if let Some((digest, fewer)) = content {
-            // Another fetch may be bringing it.
+            // Even with no sources, this succeeds if another fetch is downloading it.
             let asked: &[Contact] = match fewer {
                 0 => &[],
                 _ => sources,
@@ -430,7 +433,7 @@ impl Swarm {
             let few = sought(digest, fewer);
             match self.fetch_layer(key, fetch, &few, asked).await {
                 Ok(()) => return Ok(digest),
-                // Nodes of older versions have none, either.
+                // Nodes of older versions do not serve uncompressed layers.
                 Err(error) => log::debug!("layer {layer} comes packed: {error}"),
             }
         }
@@ -446,9 +449,9 @@ impl Swarm {
         }
     }
 
-    /// Whoever tells a wrong list of a layer's chunks makes honest nodes look
-    /// like liars: then it is begun anew with another one's list. That is believed
-    /// about the layer's size only where no document says it.
+    /// Downloads one layer, using the chunk list of each source in turn. A wrong list makes valid
+    /// chunks fail verification, so the download then restarts with the next source's list. The
+    /// list determines the layer's size only if no manifest specifies it.
     async fn fetch_layer(
         &self,
         key: &str,
@@ -488,7 +491,7 @@ impl Swarm {
                 let message = format!("{lack} bytes of {layer} are new");
                 return Err(Error::unavailable(message));
             }
-            // Who has the list has the layer; of the others only some are asked.
+            // Put the list's source first: it has the layer, and only some nodes are contacted.
             let others = sources.iter().filter(|other| *other != source);
             let nodes = [source].into_iter().chain(others);
             let nodes: Vec<NodeId> = nodes.map(|node| node.node.clone()).collect();
@@ -527,7 +530,7 @@ impl Swarm {
 }
 
 impl Images {
-    /// Lets all who wait for an image know how it goes.
+    /// Sends a progress message to every caller that waits for the fetch `key`.
     fn tell(&self, key: &str, came: &Came) {
         let awaited = lock(&self.awaited);
         for to in awaited.get(key).into_iter().flatten() {
@@ -535,7 +538,7 @@ impl Images {
         }
     }
 
-    /// The same of a layer, again and again while it comes. Never resolves.
+    /// Sends a layer's download progress periodically. Never resolves.
     async fn tell_moves(
         &self,
         key: &str,
@@ -555,7 +558,7 @@ impl Images {
         }
     }
 
-    /// Resolves when all who waited for an image have given up.
+    /// Resolves with an error when every caller that waited for the fetch has given up.
     async fn nobody_waits(&self, key: &str) -> Result<()> {
         loop {
             smol::Timer::after(LOOK).await;
@@ -567,7 +570,7 @@ impl Images {
         }
     }
 
-    /// Resolves when no other fetch is busy with a layer.
+    /// Waits until no other fetch is downloading `layer`, and locks it.
     async fn turn_at(&self, layer: Digest) -> Busy<'_> {
         while !lock(&self.busy).insert(layer) {
             smol::Timer::after(LOOK).await;
@@ -584,7 +587,7 @@ impl Drop for Busy<'_> {
     }
 }
 
-/// Calls that wait for the disk.
+/// Runs `work` on a blocking thread, because it may wait for the disk.
 async fn with<T: Send + 'static>(
     fetch: &Shared,
     work: impl FnOnce(&mut Fetch) -> skep_images::Result<T> + Send + 'static,

@@ -1,4 +1,4 @@
-//! From an image's name to its digest, and from a digest to who has it.
+//! Resolves image names to digests, and finds the nodes that have a digest.
 
 use super::super::Swarm;
 use super::super::files::managers;
@@ -16,26 +16,26 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-/// Nodes that are asked although nothing says that they have it: what they say
-/// of their images goes round in some seconds, and names some of many only.
+/// Maximum number of nodes to query, including those that do not advertise the image.
+/// Advertisements take a few seconds to spread, and list only some images if a node has many.
 pub(super) const ASKED_MAX: usize = 64;
-/// Nodes that are asked at once.
+/// Number of nodes queried concurrently.
 const AT_ONCE: usize = 16;
-/// For a node to say whether it has something.
+/// Timeout for a node to report whether it has an item.
 pub(super) const NAMED: Duration = Duration::from_secs(5);
-/// For a manager to ask all of them, of whom one may have just died.
+/// Timeout for a manager to query all nodes, one of which may have just died.
 const SEARCHED: Duration = NAMED.saturating_mul((ASKED_MAX / AT_ONCE) as u32);
 
 impl Swarm {
-    /// What a name leads to on any node; for managers only, as others are told
-    /// nothing.
+    /// Resolves an image name across the cluster. Only managers can search all nodes, so a worker
+    /// queries the managers.
     ///
     /// # Errors
-    /// `No such image`, and whether others were asked.
+    /// Returns `No such image`, with a note on which other nodes were queried.
     pub(in super::super::super) async fn find_name(&self, name: &str) -> Result<Distribution> {
         let (store, own) = (self.0.images.store.clone(), name.to_owned());
         let own = crate::threads::unblock(move || store.distribution(&own)).await;
-        // Another node may have been brought what this one has a registry's copy of.
+        // A user-supplied image on another node takes precedence over a cached registry image here.
         if own.as_ref().is_ok_and(|found| !found.is_cached) || self.transport().is_none() {
             return Ok(own?);
         }
@@ -44,7 +44,7 @@ impl Swarm {
             .spine
             .view(|view| (view.is_manager(), up(view)))
             .await;
-        // Else a stolen worker would say what all others run under a name.
+        // Otherwise a compromised worker could choose the image that all nodes run under a name.
         let doubts_workers = self.worker_access().await != WorkerAccess::Full;
         let asked = match is_manager && !doubts_workers {
             true => others,
@@ -70,21 +70,22 @@ impl Swarm {
                 }
                 true if asked.is_empty() => absent,
                 true => format!("{absent}: no other node that is up has it"),
-                // It may know one: workers hear only of what they are to run.
+                // The manager may know the image: workers can resolve only their tasks' images.
                 false => format!("{absent}: this worker may take only the images of its tasks from other nodes; pull or load it here, or prefetch it"),
             };
             Error::not_found(message)
         })
     }
 
-    /// Whether those who have an image have it from the registry that its name says.
+    /// Returns whether any of `holders` reports that the image came from the registry in its name.
     pub(super) async fn is_cached(
         &self,
         holders: &[Contact],
         image: Digest,
         name: &Reference,
     ) -> bool {
-        /// One that has just got it has not noted yet where from.
+        /// Number of responses to collect. A node that has just fetched the image has not yet
+        /// recorded its origin.
         const WITNESSES: usize = 3;
         let name = name.to_string();
         let question = Question::Cached { image, name };
@@ -94,8 +95,8 @@ impl Swarm {
         told.iter().any(|(_, is_cached)| *is_cached)
     }
 
-    /// Who says that it has the image with that manifest or index, and others
-    /// who are there.
+    /// Splits the other live nodes into those that advertise the manifest or index `digest`, and
+    /// the rest.
     pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
         let read = self.0.spine.view(move |view| {
             let starts = [digest, unpacked(&digest)].map(|digest| digest.start());
@@ -107,9 +108,9 @@ impl Swarm {
         read.await
     }
 
-    /// Whether an image is to stay here for the others: a service runs it, or would
-    /// go back to it, and no other node is to keep it. So it is while no manager
-    /// says otherwise.
+    /// Returns whether this node must keep an image for the cluster: a service runs it or would
+    /// roll back to it, and no other node is chosen to keep it. Assumes that it is needed if no
+    /// manager responds.
     pub(in super::super) async fn is_missed(&self, image: Digest) -> bool {
         let store = self.0.images.store.clone();
         let id = crate::threads::unblock(move || store.id_instead(&image)).await;
@@ -129,7 +130,7 @@ impl Swarm {
         told.first().is_none_or(|(_, is_missed)| *is_missed)
     }
 
-    /// Asks nodes, some at once, until enough have given something.
+    /// Queries `nodes`, `AT_ONCE` at a time, until `enough` of them have returned a value.
     pub(super) async fn ask_all<T: DeserializeOwned + Send + 'static>(
         &self,
         nodes: &[Contact],
@@ -156,7 +157,7 @@ impl Swarm {
                     }
                 })
             });
-            // Dropped, they ask no longer.
+            // Dropping the tasks cancels the remaining queries.
             let _asking: Vec<_> = asking.collect();
             drop(to);
             while let Ok((node, answer)) = answers.recv().await {
@@ -169,7 +170,7 @@ impl Swarm {
         given
     }
 
-    /// One node's answer; `None`: it has nothing to say to that.
+    /// Queries one node. Returns `None` if the node has no result.
     pub(super) async fn ask_one<T: DeserializeOwned>(
         &self,
         node: &Contact,
@@ -185,9 +186,9 @@ impl Swarm {
     }
 }
 
-/// What most nodes mean by a name, and of equals always the same: nodes that
-/// ask one after the other are to run the same image. What somebody brought goes
-/// before what is left of a registry's.
+/// Picks the image that most nodes have under a name. Ties are broken deterministically, so that
+/// nodes that resolve the name at different times run the same image. A user-supplied image takes
+/// precedence over a cached registry image.
 fn most(told: impl Iterator<Item = Distribution>) -> Option<Distribution> {
     let mut votes: BTreeMap<Digest, (usize, Distribution)> = BTreeMap::new();
     for one in told {
@@ -202,10 +203,10 @@ fn most(told: impl Iterator<Item = Distribution>) -> Option<Distribution> {
     most.map(|(_, image)| image)
 }
 
-/// Whether this is the node that keeps an image, of all that hold it. Others of its
-/// platform, that is: of an index each has the variant that it runs. `id`: here some
-/// layers are only unpacked, so it goes before where they are packed, which older nodes
-/// need.
+/// Returns whether this node is the one chosen to keep an image, among its holders. Only holders
+/// with the same platform count, because each has only its own variant of an index. `id` is set if
+/// some layers exist here only unpacked. A node with the compressed layers is then preferred,
+/// because older nodes need those.
 fn is_kept_here(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
     let Some(own) = view.node_id() else {
         return false;
@@ -225,21 +226,21 @@ fn is_kept_here(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
     keeper(&image.to_string(), holders.chain([own])) == Some(own)
 }
 
-/// Whether a service misses an image, if this node knows.
+/// Returns whether a service needs the image, or `None` if this node is not a manager.
 pub(super) fn misses(view: View<'_>, image: &Digest) -> Option<bool> {
     let is_manager = view.is_manager();
     is_manager.then(|| view.misses_image(&image.to_string()))
 }
 
-/// Other managers that are there, the leader first: those that are gone would be waited
-/// for with each question anew.
+/// Returns the other managers that are up, the leader first. A manager that is down would make
+/// every query wait for its timeout.
 pub(super) fn managers_up(view: View<'_>) -> Vec<Contact> {
     let mut near = managers(view);
     near.retain(|manager| view.is_up(&manager.node));
     near
 }
 
-/// Other nodes that are there.
+/// Returns the other nodes that are up.
 pub(super) fn up(view: View<'_>) -> Vec<Contact> {
     let said = view.said();
     let others = said.filter(|(node, is_up, _)| *is_up && Some(*node) != view.node_id());
