@@ -1,4 +1,4 @@
-//! The node itself: ping, version, info and disk use.
+//! System routes: ping, version, info and disk usage.
 
 use super::call::Call;
 use super::reply::{self, Body, Reply};
@@ -42,7 +42,7 @@ async fn ping<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply)
 }
 
-/// Go's word for this machine.
+/// Returns Go's name for this architecture.
 fn go_arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -95,7 +95,7 @@ async fn info<B: Backend>(call: Call<B>) -> Result<Reply> {
             _ => counts.stopped += 1,
         }
     }
-    // Whoever changes the table holds it while a slow card syncs.
+    // This can block: writers hold the image table's lock during fsync on a slow disk.
     let images = call.node.images().clone();
     counts.images = crate::threads::unblock(move || images.count()).await;
     let mut value = info_json(&facts, &counts);
@@ -146,7 +146,7 @@ fn merge(into: &mut Value, from: Value) {
     }
 }
 
-/// What is the same on every node, and the counts.
+/// Returns the mostly constant fields of `info` and the object counts.
 fn info_json(facts: &NodeFacts, counts: &Counts) -> Value {
     json!({
         "ID": facts.id,
@@ -243,7 +243,7 @@ fn machine_json(facts: &NodeFacts) -> Value {
     })
 }
 
-/// Docker's warnings for what this kernel cannot limit.
+/// Returns Docker's warnings for the limits that this kernel cannot enforce.
 fn missing(has: Controllers, cgroup_version: u8) -> Vec<&'static str> {
     let all = [
         (has.memory, "WARNING: No memory limit support"),
@@ -252,7 +252,7 @@ fn missing(has: Controllers, cgroup_version: u8) -> Vec<&'static str> {
         (has.cpu_shares, "WARNING: No cpu shares support"),
         (has.cpuset, "WARNING: No cpuset support"),
         (has.pids, "WARNING: No pids limit support"),
-        // Only cgroup v1 ever had it.
+        // Only cgroup v1 has this setting.
         (
             has.oom_kill_disable || cgroup_version >= 2,
             "WARNING: No oom kill disable support",
@@ -288,7 +288,7 @@ async fn swarm_json<B: Backend>(node: &B, facts: &NodeFacts) -> Value {
     value
 }
 
-/// Parts that `type=` names; all without one.
+/// Reports disk usage for the types named in `type=`, or for all types.
 async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
     let types = call.query.all("type");
     if let Some(bad) = types
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_without_memory_controller_is_named() {
+    fn warns_about_a_missing_memory_controller() {
         let mut facts = NodeFacts {
             ipv4_forwarding: true,
             cgroup_version: 2,

@@ -1,10 +1,10 @@
-//! Times as clients write them and as people read them.
+//! Parses timestamps and durations from clients, and formats durations for display.
 
 use crate::error::{Error, Result};
 use skep_control::model::{SECOND, WallTime};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The wall clock, for what is shown to people.
+/// Returns the wall-clock time, for display.
 pub(super) fn now() -> WallTime {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -12,7 +12,7 @@ pub(super) fn now() -> WallTime {
     WallTime(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// `1700000000`, `1700000000.5`, `2023-11-14T22:13:20Z`.
+/// Parses `1700000000`, `1700000000.5` or `2023-11-14T22:13:20Z`.
 pub(super) fn parse_timestamp(text: &str) -> Option<WallTime> {
     if text.is_empty() {
         return None;
@@ -35,7 +35,7 @@ pub(super) fn parse_timestamp(text: &str) -> Option<WallTime> {
     Some(WallTime(seconds.checked_mul(SECOND)?.checked_add(nanos)?))
 }
 
-/// The `until` filter: a moment, or how long ago (`10m`, `1h30m`).
+/// Parses the `until` filter: a timestamp, or a duration before `now` (`10m`, `1h30m`).
 pub(super) fn until(text: &str, now: WallTime) -> Result<WallTime> {
     parse_duration(text)
         .map(|ago| WallTime(now.0.saturating_sub(ago)))
@@ -47,7 +47,7 @@ pub(super) fn until(text: &str, now: WallTime) -> Result<WallTime> {
         })
 }
 
-/// Go's durations, in nanoseconds: `300ms`, `1.5h`, `2h45m`.
+/// Parses a Go duration (`300ms`, `1.5h`, `2h45m`) into nanoseconds.
 fn parse_duration(text: &str) -> Option<i64> {
     let mut left = text;
     let mut nanos = 0.0;
@@ -73,7 +73,7 @@ fn parse_duration(text: &str) -> Option<i64> {
     (!text.is_empty()).then_some(nanos as i64)
 }
 
-/// Docker's rough words: `About a minute`, `3 hours`, `2 weeks`.
+/// Formats an approximate duration like Docker: `About a minute`, `3 hours`, `2 weeks`.
 pub(super) fn human_duration(nanos: i64) -> String {
     let seconds = nanos.max(0) / SECOND;
     let minutes = seconds / 60;
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn until_is_a_moment_or_an_age() {
+    fn until_accepts_a_timestamp_or_a_duration() {
         let now = WallTime(10_000 * SECOND);
         assert_eq!(until("1h30m", now).unwrap(), WallTime(4_600 * SECOND));
         assert_eq!(
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_as_docker_says_them() {
+    fn human_durations_match_docker() {
         let said = |seconds: i64| human_duration(seconds * SECOND);
         assert_eq!(said(0), "Less than a second");
         assert_eq!(said(1), "1 second");

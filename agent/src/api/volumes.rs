@@ -73,7 +73,8 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-/// Unused anonymous volumes; named ones too with `all`, and before 1.42.
+/// Removes unused anonymous volumes. Also removes named ones with `all`, which is the default
+/// before API 1.42.
 async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["all", "label", "label!"])?;
     let all = filters.flag("all")?.unwrap_or(call.version < 42);
@@ -91,7 +92,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
                 reclaimed += volume.size.unwrap_or(0);
                 removed.push(volume.name);
             }
-            // Used or removed meanwhile: not ours to report.
+            // Skip a volume that came into use or was removed concurrently.
             Err(error) if matches!(error.kind, Kind::NotFound | Kind::Conflict) => {}
             Err(error) => return Err(error),
         }
@@ -102,7 +103,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     ))
 }
 
-/// What `system df` lists of the volumes.
+/// Returns the volume list for `system df`.
 pub(super) async fn usage_list<B: Backend>(node: &B) -> Vec<Value> {
     let mut volumes = node.volumes(true).await;
     volumes.sort_by(|a, b| a.name.cmp(&b.name));

@@ -1,7 +1,7 @@
-//! The swarm's routes: cluster, nodes, services, tasks, secrets and configs.
+//! The swarm routes: cluster, nodes, services, tasks, secrets and configs.
 //!
-//! Reads copy from the engine's tables and make JSON outside of it; changes
-//! are the engine's to judge.
+//! Reads copy data from the engine's cluster state and serialize it outside the engine. The engine
+//! validates all changes.
 
 mod cluster;
 mod files;
@@ -34,7 +34,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-/// Reads the tables of a swarm that this node manages.
+/// Runs `read` on the cluster state. Fails unless this node is a manager.
 async fn read<B, T, F>(node: &B, read: F) -> Result<T>
 where
     B: Backend,
@@ -50,7 +50,7 @@ where
     Ok(result?)
 }
 
-/// `Version`, `CreatedAt`, `UpdatedAt` into an object.
+/// Adds `Version`, `CreatedAt` and `UpdatedAt` to an object.
 fn add_meta(value: &mut Value, meta: &Meta) {
     if let Some(members) = value.as_object_mut() {
         members.insert("Version".into(), json!({"Index": meta.version.index}));
@@ -59,7 +59,7 @@ fn add_meta(value: &mut Value, meta: &Meta) {
     }
 }
 
-/// A value of the model as JSON; the model's types cannot fail to be that.
+/// Converts a model value to JSON. Serializing the model's types cannot fail.
 fn value_of(value: &impl serde::Serialize) -> Value {
     serde_json::to_value(value).unwrap_or(Value::Null)
 }

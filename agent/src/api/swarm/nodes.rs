@@ -24,7 +24,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/skep/v1/nodes/prune", prune);
 }
 
-/// A node with what is seen of it.
+/// A node with its observed status.
 struct Member {
     node: Node,
     status: NodeStatus,
@@ -84,7 +84,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-/// Removes the workers that are down; Docker has no word for it.
+/// Removes the workers that are down. This is a skep extension.
 async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     match call.node.request(Request::NodePrune).await? {
         Answer::Pruned(nodes) => Ok(reply::json(&json!({"NodesDeleted": nodes}))),
@@ -121,7 +121,7 @@ fn is_wanted(filters: &Filters, node: &Node) -> bool {
         && filters.labels("label", &node.description.engine.labels)
         && filters.labels("node.label", &node.spec.labels)
         && filters.any("role", |wanted| role(node) == wanted.to_ascii_lowercase())
-        // Nobody waits to be let in.
+        // Nodes are never pending.
         && filters.any("membership", |wanted| wanted.eq_ignore_ascii_case("accepted"))
 }
 
@@ -133,7 +133,7 @@ fn member_json(member: &Member) -> Value {
     }
     let mut description = without_empty(value_of(&node.description));
     if let Some(members) = description.as_object_mut() {
-        // Whole, even when nothing is known of it.
+        // `TLSInfo` keeps all its fields, even when they are empty.
         members.insert("TLSInfo".into(), value_of(&node.description.tls));
     }
     let status = &member.status;
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_as_docker_shows_it() {
+    fn manager_json_matches_docker() {
         let status = NodeStatus {
             state: NodeState::Ready,
             message: String::new(),

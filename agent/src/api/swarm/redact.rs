@@ -1,4 +1,4 @@
-//! Removes from specs what a worker with access `read` must not see.
+//! Redacts the parts of specs that a worker with `read` access must not see.
 
 use skep_control::model::{Service, Task, TaskSpec};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ pub(super) fn service(service: &mut Service) {
     }
 }
 
-/// Tasks of one revision go on sharing one copy of it.
+/// Redacts tasks. Tasks of the same revision continue to share one copy of it.
 pub(super) fn tasks(tasks: &mut [Task]) {
     let mut revisions = BTreeMap::new();
     for task in tasks {
@@ -21,7 +21,7 @@ pub(super) fn tasks(tasks: &mut [Task]) {
             revision
         });
         task.revision = redacted.clone();
-        // This error quotes the template of a variable.
+        // This error quotes a variable's template.
         if task.status.err.starts_with("expanding ") {
             task.status.err = "expanding a template failed".to_owned();
         }

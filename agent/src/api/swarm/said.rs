@@ -1,7 +1,7 @@
-//! `/skep/v1/nodes`: what every node says of itself, as this node has heard it.
+//! `/skep/v1/nodes`: the status that each node reports through gossip, as received by this node.
 //!
-//! Docker has no word for it. It is answered by every node, also by one with
-//! no leader in reach; what is wanted of a node is in `/nodes`.
+//! This is a skep extension. Every node serves it, even without a reachable leader. The nodes'
+//! desired state is in `/nodes`.
 
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply};
@@ -37,7 +37,7 @@ fn said_json(node: &NodeId, is_up: bool, body: &Body) -> Value {
         "ID": node,
         "Hostname": body.description.hostname,
         "Up": is_up,
-        // Sixteenths.
+        // Load is in sixteenths.
         "Load": {"CPU": condition.load.cpu, "Memory": condition.load.memory},
         "Images": {
             "Count": condition.images.count,
@@ -58,7 +58,7 @@ mod tests {
     use skep_control::model::Listener;
 
     #[test]
-    fn a_node_says_how_it_is_doing() {
+    fn node_json_includes_the_reported_status() {
         let mut body = Body {
             condition: Condition {
                 load: Load { cpu: 3, memory: 9 },

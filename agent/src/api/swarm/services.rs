@@ -1,4 +1,4 @@
-//! `/services`: what shall run, and how far it is.
+//! The `/services` routes.
 
 use super::spec::{canonical, port_json, spec_json, with_defaults};
 use super::{add_meta, read};
@@ -51,7 +51,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(reply::json_list(services))
 }
 
-/// Reads a request's spec, with warnings of what its tasks will ignore or fail on.
+/// Parses the request's spec and returns warnings about settings that tasks will ignore or fail on.
 async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<String>)> {
     let body: Value = call.json().await?;
     let mut warnings = crate::api::ignored::of_service(&body);
@@ -97,7 +97,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
 }
 
-/// With the login that the client sent for the registry of its image.
+/// Wraps the request with the client's registry credentials, if it sent any.
 fn with_login<B>(call: &Call<B>, image: &str, request: Request) -> Result<Request> {
     let Some(login) = call.login()? else {
         return Ok(request);
@@ -109,8 +109,8 @@ fn with_login<B>(call: &Call<B>, image: &str, request: Request) -> Result<Reques
     Ok(Request::WithLogin { login, request })
 }
 
-/// A login that says whose it is: clients may leave that out, or write anything,
-/// and a later image may be another registry's.
+/// Binds credentials to the image's registry. Clients may omit the server address or send any
+/// value, and a later image may come from another registry.
 fn bound(mut login: skep_images::registry::Login, image: &str) -> skep_images::registry::Login {
     if let Ok(image) = image.parse::<skep_images::Reference>() {
         login.serveraddress = image.domain;
@@ -118,7 +118,7 @@ fn bound(mut login: skep_images::registry::Login, image: &str) -> skep_images::r
     login
 }
 
-/// Whether its image's name is one; an empty one is the engine's to refuse.
+/// Validates the image reference. The engine rejects an empty one.
 fn image_reference(spec: &ServiceSpec) -> Result<()> {
     let image = &spec.task_template.container_spec.image;
     match image.parse::<skep_images::Reference>() {
@@ -169,7 +169,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
     let service = call.param("id").to_owned();
     let image = match rollback {
-        // The one before, which is not known here.
+        // A rollback uses the previous image, which is not known here.
         true => String::new(),
         false => spec.task_template.container_spec.image.clone(),
     };
@@ -235,7 +235,7 @@ fn has_networks(spec: &ServiceSpec) -> bool {
 
 fn endpoint_json(service: &Service) -> Value {
     let spec = service.spec.endpoint_spec.clone().unwrap_or_default();
-    // What has no ports and no address of its own has no endpoint yet.
+    // A service without ports and without a VIP has an empty endpoint spec.
     let mut wanted = match spec.mode.as_str() {
         "" | "vip" if spec.ports.is_empty() && !has_networks(&service.spec) => json!({}),
         "" => json!({"Mode": "vip"}),
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_endpoint_shows_wish_and_result() {
+    fn the_endpoint_shows_requested_and_allocated_ports() {
         assert_eq!(
             service_json(&service())["Endpoint"],
             json!({
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_has_no_end_while_it_runs() {
+    fn a_running_update_has_no_completion_time() {
         let mut status = UpdateStatus {
             state: UpdateState::Updating,
             started_at: WallTime(1),

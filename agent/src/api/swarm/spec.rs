@@ -1,4 +1,4 @@
-//! A service's spec as Docker shows it, and Docker's defaults for it.
+//! Docker's JSON and default values for a service spec.
 
 use super::value_of;
 use crate::api::shape::without_empty;
@@ -9,17 +9,17 @@ use skep_control::model::{
     ServiceSpec, TaskSpec, UpdateConfig,
 };
 
-/// Nanoseconds between a stop signal and the kill.
+/// Nanoseconds between the stop signal and SIGKILL.
 const STOP_GRACE_DEFAULT: i64 = 10 * SECOND;
 const RESTART_DELAY_DEFAULT: i64 = 5 * SECOND;
 const MONITOR_DEFAULT: i64 = 5 * SECOND;
 
-/// One form for specs that mean the same: clients send back what they read,
-/// and a change of nothing must restart nothing.
+/// Normalizes equivalent specs to one form. Clients send back what they read, and an unchanged spec
+/// must not restart tasks.
 pub(super) fn canonical(mut spec: ServiceSpec) -> ServiceSpec {
     let task = &mut spec.task_template;
     let container = &mut task.container_spec;
-    // Docker refuses none for services: one that it does not know is the default.
+    // Docker accepts any isolation for services and treats unknown values as the default.
     container.isolation.make_ascii_lowercase();
     if !["hyperv", "process"].contains(&container.isolation.as_str()) {
         container.isolation.clear();
@@ -61,7 +61,7 @@ pub(super) fn canonical(mut spec: ServiceSpec) -> ServiceSpec {
     spec
 }
 
-/// What Docker leaves out is left out; labels it always has.
+/// Returns the spec with the same omissions as Docker. `Labels` is always present.
 pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
     let mut value = without_empty(value_of(spec));
     if let Some(members) = value.as_object_mut() {
@@ -72,7 +72,7 @@ pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
         }
         members.insert("TaskTemplate".into(), task);
         if let Some(endpoint) = &spec.endpoint_spec {
-            // Traefik routes to the virtual IP only if the mode says so.
+            // Traefik routes to the VIP only if the mode is explicitly `vip`.
             let mode = Some(endpoint.mode.as_str()).filter(|mode| !mode.is_empty());
             let ports: Vec<Value> = endpoint.ports.iter().map(port_json).collect();
             let endpoint = json!({"Mode": mode.unwrap_or("vip"), "Ports": ports});
@@ -91,7 +91,7 @@ pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
     value
 }
 
-/// Go leaves out a delay of zero here, and writes a whole ratio without a point.
+/// Matches Go, which omits a zero delay here and writes an integral ratio without a decimal point.
 fn update_numbers(config: &mut Map<String, Value>) {
     if config.get("Delay").is_some_and(|delay| *delay == 0) {
         config.remove("Delay");
@@ -148,7 +148,7 @@ pub(super) fn task_json(task: &TaskSpec) -> Value {
     value
 }
 
-/// A published port with what is not said filled in.
+/// Returns a published port with the default protocol and mode filled in.
 pub(super) fn port_json(port: &PortConfig) -> Value {
     let mut port = port.clone();
     let fill = |field: &mut String, value: &str| {
@@ -161,7 +161,7 @@ pub(super) fn port_json(port: &PortConfig) -> Value {
     without_empty(value_of(&port))
 }
 
-/// The spec with every default that Docker names (`insertDefaults`).
+/// Fills in all of Docker's defaults (`insertDefaults`).
 pub(super) fn with_defaults(mut spec: ServiceSpec) -> ServiceSpec {
     let task = &mut spec.task_template;
     let container = &mut task.container_spec;
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_leaves_out() {
+    fn spec_json_omits_the_same_fields_as_docker() {
         assert_eq!(
             spec_json(&spec()),
             json!({
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_and_sent_back_is_the_same() {
+    fn a_spec_is_unchanged_by_a_json_round_trip() {
         for spec in [spec(), with_defaults(spec())] {
             let kept = canonical(spec);
             let read: ServiceSpec = serde_json::from_value(spec_json(&kept)).unwrap();
@@ -257,7 +257,7 @@ mod tests {
         }
     }
 
-    /// The file has every field that API 1.51 has for services of containers.
+    /// The golden file has every field that API 1.51 defines for container services.
     #[test]
     fn every_field_comes_back() {
         let text = include_str!("golden/service.json");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn no_replicas_is_said() {
+    fn zero_replicas_is_not_omitted() {
         let mut none = spec();
         none.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
         assert_eq!(
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_dockers() {
+    fn defaults_match_docker() {
         let value = spec_json(&with_defaults(spec()));
         let task = &value["TaskTemplate"];
         assert_eq!(task["ContainerSpec"]["StopGracePeriod"], 10_000_000_000_i64);

@@ -1,4 +1,4 @@
-//! `/tasks`: the attempts to run a service's slots.
+//! The `/tasks` routes. A task is one attempt to run a service's slot.
 
 use super::spec::{port_json, task_json};
 use super::{add_meta, read, value_of};
@@ -26,7 +26,7 @@ const FILTERS: &[&str] = &[
     "service",
 ];
 
-/// What `desired-state` may be asked for.
+/// Valid values of the `desired-state` filter.
 const STATES: &[&str] = &[
     "new",
     "pending",
@@ -139,7 +139,7 @@ impl Lookup {
     }
 
     fn is_wanted(&self, filters: &Filters, task: &Task) -> bool {
-        // A removed service is found by its full id as long as its tasks are.
+        // A removed service matches by its full ID for as long as its tasks exist.
         let service =
             |wanted: &str| self.services.contains(&task.service) || task.service.as_str() == wanted;
         let node = |_: &str| {
@@ -173,7 +173,7 @@ fn task_object(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Value {
         "Status": status_json(&task.status),
         "DesiredState": task.desired.as_str(),
         "NetworksAttachments": attachments(task, networks),
-        // dockerd's name, and the one in the API's document.
+        // dockerd uses the first name, and the API documentation the second.
         "GenericResources": generic_resources,
         "AssignedGenericResources": generic_resources,
     });
@@ -191,8 +191,8 @@ fn task_object(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Value {
     reply::omit_empty(value, &optional)
 }
 
-/// As Docker numbers them: those of a job from 0, by which its client counts
-/// how far the job is.
+/// Returns the slot as Docker numbers it. Job slots start at 0, and Docker's client uses them to
+/// track progress.
 fn slot(task: &Task) -> u64 {
     match task.revision.job {
         Some(_) => task.slot.saturating_sub(1),
@@ -224,7 +224,7 @@ fn status_json(status: &TaskStatus) -> Value {
     value
 }
 
-/// Address management in swarm's words, which are not those of `/networks`.
+/// Returns the IPAM options in Swarm's format, which differs from that of `/networks`.
 fn ipam_json(network: &Network) -> Value {
     let ipam = &network.spec.ipam;
     let configs = ipam.config.iter().map(|config| {
@@ -240,7 +240,7 @@ fn ipam_json(network: &Network) -> Value {
     })
 }
 
-/// Those of the cluster: a node's own networks are its own matter.
+/// Returns the task's attachments to swarm networks. Node-local networks are omitted.
 fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Value> {
     let mut by_network: Vec<(&Network, Vec<String>)> = Vec::new();
     for address in &task.addresses {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_task() {
+    fn status_of_a_failed_task_has_the_error_and_exit_code() {
         let value = task_object(&task(), &BTreeMap::new());
         assert_eq!(
             value["Status"],
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_says_which_generic_resources_it_got() {
+    fn a_task_lists_its_assigned_generic_resources() {
         let mut task = task();
         task.generic_resources = vec![GenericResource {
             named_resource_spec: Some(NamedResource {

@@ -1,5 +1,4 @@
-//! Many containers' logs as one: by time when they are read to their end, as
-//! they come when they are followed.
+//! Merges the logs of many containers: by timestamp, or in arrival order when following.
 
 use super::source::{after, open, unavailable};
 use super::{Known, SOURCES_MAX, Source, look};
@@ -13,15 +12,15 @@ use smol::stream::StreamExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Lines between the readers and the client.
+/// Maximum lines buffered between the readers and the client.
 const LINES_MAX: usize = 64;
-/// A log that is read to its end comes from a disk: a node that is silent for
-/// so long in the middle of it is gone.
+/// Timeout per line when not following. Such a log is read from disk, so a node that stalls this
+/// long is considered lost.
 const LINE_PATIENCE: Duration = Duration::from_secs(5);
-/// A service that is followed is looked at for new tasks so often.
+/// Poll interval for new tasks of a followed service.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
 
-/// What could not be had, each reason once.
+/// The distinct reasons why logs could not be retrieved.
 #[derive(Default)]
 struct Missing(BTreeSet<String>);
 
@@ -30,12 +29,13 @@ impl Missing {
         self.0.insert(error.message.clone());
     }
 
-    /// The node was found silent: its other logs are not waited for.
+    /// Returns true if this error is already recorded. Used to skip an unresponsive node's other
+    /// logs.
     fn has(&self, error: &Error) -> bool {
         self.0.contains(&error.message)
     }
 
-    /// Docker's last word, if there is a reason for it.
+    /// Returns Docker's final "incomplete log stream" error, if any logs are missing.
     fn error(&self) -> Option<Error> {
         let reasons: Vec<&str> = self.0.iter().map(String::as_str).collect();
         (!reasons.is_empty()).then(|| {
@@ -86,7 +86,7 @@ impl Part {
     }
 }
 
-/// All lines that there are, oldest first, and what is missing at the end.
+/// Streams all existing lines, oldest first, followed by an error if any logs are missing.
 pub(super) fn merged<B: Backend>(node: B, query: LogQuery, known: Known) -> LogStream {
     let merge = smol::stream::once_future(Merge::begin(node, query, known));
     Box::pin(merge.flat_map(|merge| {
@@ -100,7 +100,7 @@ pub(super) fn merged<B: Backend>(node: B, query: LogQuery, known: Known) -> LogS
 
 struct Merge {
     parts: Vec<Part>,
-    /// Whose line has no end yet.
+    /// Index of the log whose current line is incomplete.
     last: Option<usize>,
     missing: Missing,
     is_over: bool,
@@ -110,8 +110,7 @@ impl Merge {
     async fn begin<B: Backend>(node: B, query: LogQuery, known: Known) -> Self {
         let mut missing = Missing::default();
         missing.note_more(known.more);
-        // At once: nodes that are out of reach take their time beside each
-        // other.
+        // Open all logs concurrently, so that the timeouts of unreachable nodes overlap.
         let begin = |source: Source| {
             let (node, query) = (node.clone(), query.clone());
             crate::threads::spawn(async move {
@@ -167,7 +166,7 @@ impl Merge {
     }
 }
 
-/// Lines of a service as they come, also of what it starts from now on.
+/// Follows a service's logs, including those of tasks that start later.
 pub(super) fn followed<B: Backend>(node: B, query: LogQuery, known: Known) -> LogStream {
     let (lines, joined) = bounded(LINES_MAX);
     flowing(
@@ -176,7 +175,7 @@ pub(super) fn followed<B: Backend>(node: B, query: LogQuery, known: Known) -> Lo
     )
 }
 
-/// Lines of a task as they come.
+/// Follows one task's log.
 pub(super) fn followed_one<B: Backend>(node: B, query: LogQuery, known: Known) -> LogStream {
     let (lines, joined) = bounded(LINES_MAX);
     let read = async move {
@@ -194,7 +193,7 @@ pub(super) fn followed_one<B: Backend>(node: B, query: LogQuery, known: Known) -
     flowing(joined, crate::threads::spawn(read))
 }
 
-/// The readers are dropped with the answer's stream.
+/// Wraps the channel in a stream that cancels the readers when it is dropped.
 fn flowing(joined: Receiver<Result<LogLine>>, readers: Task<()>) -> LogStream {
     Box::pin(smol::stream::unfold(
         (joined, readers),
@@ -205,7 +204,7 @@ fn flowing(joined: Receiver<Result<LogLine>>, readers: Task<()>) -> LogStream {
     ))
 }
 
-/// How a reader ended, and the time of its last line.
+/// How a reader ended, with the timestamp of its last line.
 enum Ended {
     AtItsEnd(Option<WallTime>),
     /// Its node was lost.
@@ -222,14 +221,14 @@ async fn follow<B: Backend>(
         crate::threads::spawn(read_one(node.clone(), query, source, last, lines.clone()))
     };
     let (service, mut now) = (known.id, known.sources);
-    // Each with what was known of its source as it began.
+    // Each reader is stored with its source as of the reader's start.
     let mut readers: BTreeMap<String, (Source, Task<Ended>)> = BTreeMap::new();
     let mut ended: BTreeSet<String> = BTreeSet::new();
     let first = now.iter();
     let mut begin: Vec<(Source, LogQuery, Option<WallTime>)> = first
         .map(|source| (source.clone(), query.clone(), None))
         .collect();
-    // What starts from now on is read from its begin.
+    // Tasks that start later are read from the beginning, ignoring `tail`.
     let from_begin = LogQuery {
         tail: None,
         ..query.clone()
@@ -240,13 +239,13 @@ async fn follow<B: Backend>(
             readers.insert(source.container.clone(), (source, reader));
         }
         smol::Timer::after(LOOK_PAUSE).await;
-        // Without a leader it is as it was.
+        // Without a leader, keep the previous list.
         now = look(&node, &service).await.unwrap_or(now);
         let known: BTreeSet<&String> = now.iter().map(|source| &source.container).collect();
         ended.retain(|container| known.contains(container));
         if readers.len() >= SOURCES_MAX {
-            // Gone from the history before its end was seen: its place is free. Not
-            // sooner, for a new leader may not know them yet, nor where each was.
+            // Free the slots of finished readers whose tasks left the history. Do this only at the
+            // limit: a new leader may not know those tasks yet, and their positions would be lost.
             readers.retain(|container, (_, reader)| {
                 let is_over = reader.is_finished();
                 known.contains(container) || !is_over
@@ -280,7 +279,7 @@ async fn follow<B: Backend>(
     }
 }
 
-/// Goes on after `last`, where an earlier reader was lost.
+/// Forwards one container's lines. Resumes after `last` if an earlier reader was interrupted.
 async fn read_one<B: Backend>(
     node: B,
     query: LogQuery,
@@ -337,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_merged_by_time_and_what_is_missing_comes_last() {
+    fn merges_lines_by_time_and_reports_missing_logs_last() {
         smol::future::block_on(async {
             let mut merge = Merge {
                 parts: vec![

@@ -1,12 +1,10 @@
-//! Logs of a service or a task: the logs of its containers on all nodes,
-//! joined.
+//! Service and task logs, merged from containers on all nodes.
 //!
-//! The leader says whose logs there are; the node that was asked reads and
-//! joins them, so that a follower goes on when the leader is lost.
+//! The leader lists the containers. The node that received the request reads and merges their logs,
+//! so following continues if the leader is lost.
 //!
-//! Invariant: a bounded number of lines is under way, however many tasks
-//! write. A container that is gone is left out; a node that is out of reach is
-//! named at the end and holds up nobody.
+//! Invariant: the number of buffered lines is bounded, however many tasks write. Removed containers
+//! are skipped. An unreachable node is reported at the end and does not block the other logs.
 
 mod joined;
 mod source;
@@ -26,27 +24,27 @@ use serde::{Deserialize, Serialize};
 use skep_control::engine::{Refusal, View};
 use skep_control::model::{Labels, NodeId, Task, TaskState};
 
-/// Containers whose logs are joined, newest tasks of each slot first: each
-/// costs a stream to its node. More is for `docker service logs TASK`.
+/// Maximum containers whose logs are merged, newest tasks of each slot first. Each costs a stream
+/// to its node. Use `docker service logs TASK` for the rest.
 const SOURCES_MAX: usize = 512;
 
 const NODE_LABEL: &str = "com.docker.swarm.node.id";
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-/// One container's part.
+/// A container whose log is part of the output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Source {
     container: String,
     node: NodeId,
-    /// Its process is up, or was: before that, its log ends where it begins.
+    /// Whether the container has started. Until then, its log ends immediately.
     started: bool,
     details: Labels,
 }
 
 impl Source {
-    /// `None`: the task never had a container.
+    /// Returns `None` if the task never had a container.
     fn of(task: &Task) -> Option<Self> {
         let container = task.status.container.as_ref()?.container.to_string();
         let node = task.node.clone()?;
@@ -65,18 +63,18 @@ impl Source {
     }
 }
 
-/// Whose logs those of a service or a task are, as the leader knows it.
+/// The log sources of a service or task, as reported by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Known {
     id: String,
     tty: bool,
     sources: Vec<Source>,
-    /// So many more have logs.
+    /// Number of sources omitted because of the limit.
     more: usize,
 }
 
-/// What has logs of its tasks.
+/// The kind of object whose logs are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Noun {
     Service,
@@ -93,8 +91,8 @@ impl Noun {
     }
 }
 
-/// Joined where they are asked for; whose they are, the leader says, and what
-/// is in them, the nodes that have the containers.
+/// Registers the log routes. The receiving node merges, the leader lists the sources, and each
+/// container's node serves its log.
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/services/{id}/logs", |call| of(call, Noun::Service));
     router.get("/tasks/{id}/logs", |call| of(call, Noun::Task));
@@ -114,7 +112,7 @@ async fn whose<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
     Ok(reply::json(&known))
 }
 
-/// As this node's tables have it.
+/// Returns the log sources from this node's cluster state.
 async fn own<B: Backend>(node: &B, noun: Noun, id: &str) -> Result<Known> {
     let id = id.to_owned();
     read(node, move |view| Known::of(&view, noun, &id)).await
@@ -148,7 +146,7 @@ impl Known {
 
 async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
     let (query, style) = log_query(&call.query)?;
-    // Unlike a container's log, where what is no number is everything.
+    // Unlike container logs, where a non-numeric `tail` means all lines.
     if query.tail.is_none() && !matches!(call.query.text("tail"), "" | "all") {
         return Err(Error::invalid(
             "tail value must be a positive integer or \"all\"",
@@ -173,7 +171,7 @@ async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
     Ok(log_reply(lines, style, call.version))
 }
 
-/// Whose they are now; `None` while nobody can tell.
+/// Returns the service's current log sources, or `None` if they cannot be determined now.
 async fn look<B: Backend>(node: &B, service: &str) -> Option<Vec<Source>> {
     let address = Noun::Service.address(service);
     let known: Known = match pass_on::fetch_value(node, &address).await {
@@ -187,7 +185,7 @@ async fn look<B: Backend>(node: &B, service: &str) -> Option<Vec<Source>> {
     Some(known.sources)
 }
 
-/// A container's log with all that there is to a line, whatever it is of.
+/// Serves a container's log to another node, always framed and with timestamps and details.
 async fn of_container<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (query, _) = log_query(&call.query)?;
     let style = LogStyle {

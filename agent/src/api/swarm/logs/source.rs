@@ -1,8 +1,8 @@
-//! One container's log, wherever the container is.
+//! Reads one container's log, locally or from another node.
 //!
-//! Owns the reading of what another node sends: Docker's frames of
-//! `TIME DETAILS TEXT`. Invariant: a frame that is too long, or a line that
-//! does not read, ends the stream with an error; nothing is guessed.
+//! Other nodes send Docker frames that contain `TIME DETAILS TEXT`.
+//!
+//! Invariant: an oversized frame or a malformed line yields an error and is never guessed at.
 
 use super::Source;
 use crate::api::pass_on;
@@ -16,18 +16,18 @@ use skep_control::model::{Labels, SECOND, WallTime};
 use smol::stream::StreamExt as _;
 use std::time::Duration;
 
-/// A node answers by then, or is taken for lost.
+/// Response timeout, after which a node is considered unavailable.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-/// Longest frame that is taken; a line's piece has 16 KiB at most, and what is
-/// before it some hundred bytes.
+/// Largest accepted frame. It holds a log line, or a fragment of a long one, and a prefix of a few
+/// hundred bytes.
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Bytes before each frame.
+/// Size of a frame header.
 const FRAME_HEAD_BYTES: usize = 8;
 
-/// The log of one container; an empty one when the container is gone.
+/// Opens one container's log. The log is empty if the container no longer exists.
 ///
 /// # Errors
-/// Its node is not in reach.
+/// The container's node is unreachable.
 pub(super) async fn open<B: Backend>(
     node: &B,
     query: &LogQuery,
@@ -57,7 +57,7 @@ pub(super) async fn open<B: Backend>(
     };
     let log = match opened {
         Ok(log) => log,
-        // Gone with its task's history: nothing to show.
+        // The container was removed with its task's history.
         Err(error) if error.kind == Kind::NotFound => return Ok(Box::pin(smol::stream::empty())),
         Err(error) => return Err(error),
     };
@@ -70,7 +70,7 @@ pub(super) async fn open<B: Backend>(
     })))
 }
 
-/// Docker's words for it.
+/// Returns Docker's error for an unavailable node.
 pub(super) fn unavailable(source: &Source) -> Error {
     Error::unavailable(format!("node {} is not available", source.node))
 }
@@ -95,7 +95,7 @@ fn address(container: &str, query: &LogQuery) -> String {
     address
 }
 
-/// Another node's answer as lines.
+/// Decodes another node's response body into log lines.
 fn lines(pieces: smol::stream::Boxed<Result<Bytes>>) -> LogStream {
     let state = (pieces, Vec::new());
     Box::pin(smol::stream::unfold(
@@ -128,7 +128,7 @@ fn unreadable() -> Error {
     Error::unavailable("a log that another node sent does not read")
 }
 
-/// The first whole frame: its stream's number and its content.
+/// Removes the first complete frame from `buffer` and returns its stream number and payload.
 fn take_frame(buffer: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>> {
     let Some((&[stream, _, _, _, a, b, c, d], rest)) =
         buffer.split_first_chunk::<FRAME_HEAD_BYTES>()
@@ -146,7 +146,7 @@ fn take_frame(buffer: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>> {
     Ok(Some((stream, content)))
 }
 
-/// `TIME DETAILS TEXT`, or a failure in the other node's words.
+/// Parses `TIME DETAILS TEXT`. An error frame yields the other node's message.
 fn line(stream: u8, bytes: &[u8]) -> Result<LogLine> {
     let stream = match stream {
         1 => StdStream::Stdout,
@@ -168,7 +168,7 @@ fn line(stream: u8, bytes: &[u8]) -> Result<LogLine> {
     })
 }
 
-/// `k=v,k=v`, each escaped as in a query.
+/// Parses `k=v,k=v` with query-string escaping.
 fn read_details(bytes: &[u8]) -> Labels {
     let pairs = bytes.split(|byte| *byte == b',');
     pairs
@@ -177,7 +177,7 @@ fn read_details(bytes: &[u8]) -> Labels {
         .collect()
 }
 
-/// The query for what comes after a moment.
+/// Returns a query that resumes after `time`.
 pub(super) fn after(query: &LogQuery, time: Option<WallTime>) -> LogQuery {
     let mut query = query.clone();
     if let Some(time) = time {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_survive_the_way() {
+    fn log_lines_round_trip_through_frames() {
         let style = LogStyle {
             tty: false,
             timestamps: true,
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_frames_end_the_stream() {
+    fn malformed_frames_yield_an_error() {
         assert!(received(b"\x01\0\0\0\xff\xff\xff\xff", 8)[0].is_err());
         assert!(received(b"\x01\0\0\0\0\0\0\x03a b", 64)[0].is_err());
         let told = received(b"\x03\0\0\0\0\0\0\x03no\n", 64);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_query_goes_with_it() {
+    fn the_log_query_is_encoded_in_the_url() {
         let query = LogQuery {
             stdout: true,
             tail: Some(3),
