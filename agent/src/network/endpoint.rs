@@ -1,5 +1,5 @@
-//! One container's place on one network: wished, decided, ordered. Pure but
-//! for the pools that addresses come from.
+//! Validates, allocates and orders a container's network endpoints. No I/O. Only the address pools
+//! are modified.
 
 use super::attach::Attach;
 use super::ipam::Pool;
@@ -12,16 +12,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Longest id prefix in a link's name: `IFNAMSIZ` without its zero and `veth`.
+/// The length of the ID prefix in a veth name: `IFNAMSIZ` minus the NUL and `veth`.
 const VETH_ID_LENGTH: usize = 11;
 
-/// The outer end of an endpoint's veth.
+/// Returns the name of the host end of an endpoint's veth pair.
 pub(super) fn veth_name(endpoint: &EndpointSettings) -> String {
     let id = &endpoint.endpoint_id;
     format!("veth{}", id.get(..VETH_ID_LENGTH).unwrap_or(id))
 }
 
-/// The addresses that an endpoint has, with their lengths.
+/// Returns an endpoint's addresses with their prefix lengths.
 pub(super) fn addresses(endpoint: &EndpointSettings) -> Vec<Prefix> {
     let pairs = [
         (&endpoint.ip_address, endpoint.ip_prefix_len),
@@ -39,7 +39,7 @@ pub(super) fn addresses(endpoint: &EndpointSettings) -> Vec<Prefix> {
         .collect()
 }
 
-/// The addresses that are wished; what is none is left out.
+/// Returns the requested static addresses, skipping any that do not parse.
 pub(super) fn asked(wish: &EndpointSettings) -> Vec<IpAddr> {
     let asked = wish.ipam_config.iter();
     asked
@@ -48,7 +48,7 @@ pub(super) fn asked(wish: &EndpointSettings) -> Vec<IpAddr> {
         .collect()
 }
 
-/// The way out by this endpoint, of each family that has one.
+/// Returns the endpoint's IPv4 and IPv6 gateways, where present.
 pub(super) fn gateways(endpoint: &EndpointSettings) -> Vec<IpAddr> {
     [&endpoint.gateway, &endpoint.ipv6_gateway]
         .into_iter()
@@ -56,9 +56,8 @@ pub(super) fn gateways(endpoint: &EndpointSettings) -> Vec<IpAddr> {
         .collect()
 }
 
-/// A container's endpoints, the one that leads out first: by the user's
-/// priority, then those with a gateway, then the network that the container
-/// was made for, then by name.
+/// Returns a container's endpoints, starting with the one for the default route. Sorts by gateway
+/// priority, then prefers endpoints with a gateway, then the network in `mode`, then sorts by name.
 pub(super) fn in_order<'a>(
     endpoints: &'a BTreeMap<String, EndpointSettings>,
     mode: &str,
@@ -75,7 +74,7 @@ pub(super) fn in_order<'a>(
     ordered
 }
 
-/// Decides an endpoint's addresses. On an error nothing is held.
+/// Allocates an endpoint's addresses. On error, nothing stays allocated.
 pub(super) fn decide(
     attach: &Attach,
     wish: &EndpointSettings,
@@ -127,7 +126,7 @@ pub(super) fn decide(
         endpoint.ipv6_gateway = gateway(prefix).unwrap_or_default();
     }
     let mac = match v4.or(v6) {
-        // Other nodes know it by its address.
+        // Other nodes derive an overlay endpoint's MAC address from its IP address.
         Some((address, _)) if shape.vni != 0 => Some(mac_of(address)),
         Some((address, _)) => wished_mac.or(Some(mac_for(address, &endpoint.endpoint_id))),
         None => wished_mac,
@@ -139,7 +138,7 @@ pub(super) fn decide(
     Ok(endpoint)
 }
 
-/// What the default bridge has not.
+/// Rejects static addresses and aliases, which the default bridge does not support.
 fn check_nameless(wish: &EndpointSettings) -> Result<()> {
     let asked = wish.ipam_config.as_ref();
     if asked.is_some_and(|of| !of.ipv4_address.is_empty() || !of.ipv6_address.is_empty()) {
@@ -167,11 +166,11 @@ fn wished_mac(text: &str) -> Result<Option<[u8; 6]>> {
     Ok(Some(mac))
 }
 
-/// What an address was found to be, with its subnet.
+/// The result of an allocation: the address and its subnet.
 type Found = Result<Option<(IpAddr, Prefix)>>;
 
-/// As the cluster decided: nobody else has it. None is taken without that:
-/// another node may have it.
+/// Takes the overlay address that the leader assigned, which is unique in the cluster. Never
+/// allocates locally, since another node might use the same address.
 fn given(pools: &mut [Pool], v4: bool, asked: &str) -> Found {
     if asked.is_empty() {
         return match pools.iter().any(|pool| is_of(pool, v4)) {
@@ -187,7 +186,7 @@ fn given(pools: &mut [Pool], v4: bool, asked: &str) -> Found {
     Ok(Some((asked, subnet)))
 }
 
-/// The asked one, if nobody has it, or any that nobody has.
+/// Allocates the requested address if it is free, or any free address if none is requested.
 fn pooled(pools: &mut [Pool], v4: bool, asked: &str) -> Found {
     if !asked.is_empty() {
         let (asked, pool) = asked_of(pools, v4, asked)?;
@@ -208,7 +207,7 @@ fn is_of(pool: &Pool, v4: bool) -> bool {
     pool.subnet().address.is_ipv4() == v4
 }
 
-/// An address as text, and the pool that it is of.
+/// Parses an address and finds the pool that contains it.
 fn asked_of<'a>(pools: &'a mut [Pool], v4: bool, asked: &str) -> Result<(IpAddr, &'a mut Pool)> {
     let asked: IpAddr = asked
         .parse()
@@ -240,7 +239,7 @@ fn give_back(pools: &mut [Pool], held: Option<&(IpAddr, Prefix)>) {
     }
 }
 
-/// What a container is called on a network of its user's.
+/// Returns a container's DNS names on a user-defined network.
 pub(super) fn names(attach: &Attach, aliases: &[String]) -> Vec<String> {
     let id = &attach.container;
     let short = id.get(..12).unwrap_or(id);
@@ -314,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_address_leaves_nothing_held() {
+    fn rejected_address_leaves_nothing_allocated() {
         let (record, shape, mut pools) = network();
         let mut wish = EndpointSettings {
             ipam_config: Some(EndpointIpamConfig {
@@ -330,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_comes_first() {
+    fn default_route_endpoint_sorts_first() {
         let endpoint = |gateway: &str, priority| EndpointSettings {
             gateway: gateway.into(),
             gw_priority: priority,

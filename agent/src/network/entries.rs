@@ -1,9 +1,7 @@
-//! A tunnel device's entries: which node a frame goes to, and who has which
-//! address.
+//! Manages a tunnel device's FDB and neighbour entries over rtnetlink.
 //!
-//! Owns the messages that say so. Invariant: only entries that somebody set
-//! by hand, skep or another, are seen and touched; what the kernel knows by
-//! itself stays. It does not know where entries come from.
+//! Invariant: only static entries are listed or changed, whether skep or another program added
+//! them. Entries that the kernel created itself are left alone.
 
 use super::links::Links;
 use super::netlink::{Attributes, Dumped, Message, attribute, flag, u32_at};
@@ -11,11 +9,11 @@ use crate::error::{Error, Result};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Messages that go out as one: a batch of them and its refusals stay far
-/// below what the socket holds.
+/// The maximum number of messages per batch. A batch and its error replies stay well below the
+/// socket buffer size.
 const BATCH_MAX: usize = 1024;
 
-/// Numbers of the kernel's `rtnetlink.h` and `neighbour.h`.
+/// Constants from the kernel's `rtnetlink.h` and `neighbour.h`.
 const NEW: u16 = 28;
 const DELETE: u16 = 29;
 const GET: u16 = 30;
@@ -35,11 +33,11 @@ const HEADER: usize = 12;
 /// One entry of a tunnel device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Entry {
-    /// The bridge gives frames for this address to the device.
+    /// A bridge FDB entry: the bridge forwards frames for this MAC address to the device.
     Port { mac: [u8; 6] },
-    /// The device sends frames for this address to that node.
+    /// A device FDB entry: the device sends frames for this MAC address to the node at `to`.
     Tunnel { mac: [u8; 6], to: IpAddr },
-    /// Who asks for this address is answered by the device itself.
+    /// A neighbour entry: the device answers ARP or NDP requests for this address itself.
     Neighbour { ip: IpAddr, mac: [u8; 6] },
 }
 
@@ -77,7 +75,7 @@ impl Entry {
         }
     }
 
-    /// `None`: it is another device's, or nobody set it.
+    /// Parses an entry. Returns `None` if it belongs to another device or is not static.
     fn parse(payload: &[u8], index: u32) -> Option<Self> {
         if u32_at(payload, 4)? != index {
             return None;
@@ -94,24 +92,24 @@ impl Entry {
         if flags & OF_DEVICE != 0 {
             return Some(Self::Tunnel { mac, to: at()? });
         }
-        // The device's own address is permanent there.
+        // Skip the device's own address, which is a permanent entry in the bridge.
         let is_set = state & NOT_RESOLVED != 0 && state & PERMANENT == 0;
         is_set.then_some(Self::Port { mac })
     }
 }
 
 impl Links {
-    /// What a tunnel device has.
+    /// Lists a tunnel device's static entries.
     pub(super) fn entries(&mut self, index: u32) -> Result<BTreeSet<Entry>> {
         let mut entries = BTreeSet::new();
-        // `struct ifinfomsg`, by which the kernel tells of one port only.
+        // A `struct ifinfomsg` header makes the kernel dump only this port.
         let mut forwarding = vec![FAMILY_BRIDGE, 0, 0, 0];
         forwarding.extend(index.to_ne_bytes());
         forwarding.extend([0; 8]);
         let neighbours = |family: u8| {
             let mut payload = vec![0; HEADER];
             payload.splice(..1, [family]);
-            /// Narrows the answer to a device.
+            /// Filters the dump by device.
             const INTERFACE: u16 = 8;
             let only = Attributes::default().bytes(INTERFACE, &index.to_ne_bytes());
             payload.extend(only.into_bytes());
@@ -130,7 +128,7 @@ impl Links {
         Ok(entries)
     }
 
-    /// Makes the entries of a tunnel device these; returns how many were not.
+    /// Reconciles a tunnel device's entries with `wanted`. Returns the number of changes.
     pub(super) fn set_entries(&mut self, index: u32, wanted: &BTreeSet<Entry>) -> Result<usize> {
         let found = self.entries(index)?;
         let gone = found.difference(wanted).map(|entry| (entry, false));
@@ -143,7 +141,7 @@ impl Links {
                 .collect();
             for refusal in self.0.send(&messages)? {
                 match batch.get(refusal.message) {
-                    // It went by itself in the meantime.
+                    // The entry to delete has already disappeared.
                     Some((_, false)) => {}
                     of => {
                         let text = refusal.text();
@@ -174,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_read_as_they_are_written() {
+    fn entries_round_trip_through_netlink_messages() {
         let mac = [2, 0x42, 10, 0, 1, 5];
         let entries = [
             Entry::Port { mac },
@@ -200,7 +198,7 @@ mod tests {
             assert_eq!(Entry::parse(&payload, 7), Some(entry));
             assert_eq!(Entry::parse(&payload, 8), None, "another device's");
             for end in 0..payload.len() {
-                // Nothing that is cut short is mistaken for another.
+                // A truncated message never parses as a different entry.
                 let cut = Entry::parse(&payload[..end], 7);
                 assert!(cut.is_none_or(|cut| cut == entry));
             }

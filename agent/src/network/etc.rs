@@ -23,8 +23,8 @@ impl Core {
         sandbox.hosts = hosts(&own, hostname, domain, &others, gateway.as_deref());
     }
 
-    /// The node's address for `host-gateway`. Only a bridge's gateway is the node: a
-    /// macvlan's is the LAN's router.
+    /// Returns the node's address for `host-gateway`. Only a bridge's gateway is the node itself. A
+    /// macvlan network's gateway is the LAN router.
     fn host_gateway<'a>(
         &self,
         mut endpoints: impl Iterator<Item = &'a EndpointSettings>,

@@ -1,4 +1,4 @@
-//! A query's bytes in, an answer's bytes out, or the word to forward it. Pure.
+//! Builds the response to a DNS query, or decides to forward the query. No I/O.
 
 use super::zone::{Asker, Known, Target, Zone};
 use simple_dns::rdata::{A, AAAA, OPT, PTR, RData, SRV};
@@ -7,17 +7,17 @@ use simple_dns::{
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Seconds an answer may be kept. Tasks come and go, and a client that keeps
-/// an old address longer than this speaks to nobody.
+/// The TTL of responses. It is short because tasks come and go, and a client with a stale address
+/// cannot connect.
 const TTL_SECONDS: u32 = 2;
-/// Largest answer to a client that did not say that it takes more, bytes.
+/// The maximum UDP response size in bytes for a client that does not use EDNS.
 const PLAIN_UDP_BYTES: usize = 512;
-/// Largest answer over UDP at all, bytes: loopback fragments nothing.
+/// The maximum UDP response size in bytes. Loopback does not fragment it.
 pub(super) const UDP_BYTES_MAX: usize = 4096;
-/// Bytes of a message's header, without which nothing can be answered.
+/// The size of the DNS header. A shorter query cannot be answered.
 const HEADER_BYTES: usize = 12;
 
-/// How the client asked.
+/// The transport over which the query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transport {
     Udp,
@@ -27,14 +27,14 @@ pub(super) enum Transport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Reply(Vec<u8>),
-    /// Not a name of ours.
+    /// The name is not local. Forward the query upstream.
     Forward,
-    /// Not worth an answer.
+    /// Send no response.
     Ignore,
 }
 
-/// `turn` rotates the addresses, so that clients that take the first one are
-/// spread.
+/// Handles one query. `turn` rotates the addresses, to spread clients that always use the first
+/// one.
 pub(super) fn answer(
     query: &[u8],
     zone: &Zone,
@@ -80,7 +80,7 @@ pub(super) fn answer(
     }
 }
 
-/// What is answered, and what the asker will ask for next.
+/// The answer and additional sections of a response.
 #[derive(Default)]
 struct Records<'a> {
     answers: Vec<ResourceRecord<'a>>,
@@ -96,10 +96,10 @@ impl<'a> Records<'a> {
     }
 }
 
-/// `None`: not a query. What the header counts is looked at first, for memory
-/// is reserved by it: twelve bytes may announce 200,000 records.
+/// Parses a query, or returns `None` if it is not one. Checks the header's counts first, because
+/// the parser allocates by them and a 12-byte header can claim about 200,000 records.
 fn parse(query: &[u8]) -> Option<Packet<'_>> {
-    /// A query has one question, and at most its options and a signature.
+    /// A query's additional section holds at most EDNS options and a signature.
     const ADDITIONAL_MAX: u16 = 4;
     let count = |at: usize| {
         let bytes = query.get(at..at + 2)?;
@@ -132,7 +132,7 @@ fn address_data<'a>(address: IpAddr) -> RData<'a> {
     }
 }
 
-/// Each target alike: who chooses by weight is spread evenly.
+/// Builds SRV records with equal weights, so that clients spread evenly over the targets.
 fn service_records<'a>(
     question: &Question<'a>,
     mut targets: Vec<Target>,
@@ -206,7 +206,7 @@ fn reply<'a>(
         return Outcome::Ignore;
     };
     if bytes.len() > limit && !reply.additional_records.is_empty() {
-        // Only a courtesy: it is asked for when it is missing.
+        // Additional records are optional: the client can query for them.
         reply.additional_records.clear();
         match reply.build_bytes_vec_compressed() {
             Ok(shorter) => bytes = shorter,
@@ -214,8 +214,7 @@ fn reply<'a>(
         }
     }
     if bytes.len() > limit {
-        // The client asks again over TCP; what fits is still of use to those
-        // that do not.
+        // The client retries over TCP. Keep the records that fit for clients that do not.
         reply.set_flags(PacketFlag::TRUNCATION);
         while bytes.len() > limit && !reply.answers.is_empty() {
             let kept = reply.answers.len() * limit / bytes.len();
@@ -229,8 +228,7 @@ fn reply<'a>(
     Outcome::Reply(bytes)
 }
 
-/// An answer without records, made of the query's own bytes: they may be such
-/// that nothing can be made of them.
+/// Builds an error response from the raw query bytes, which may be unparsable.
 pub(super) fn failure(query: &[u8], code: RCODE) -> Outcome {
     let Some(header) = query.get(..HEADER_BYTES) else {
         return Outcome::Ignore;
@@ -265,7 +263,7 @@ pub(super) fn failure(query: &[u8], code: RCODE) -> Outcome {
     Outcome::Reply(reply)
 }
 
-/// `2.0.17.172.in-addr.arpa` and its IPv6 brother.
+/// Parses a reverse lookup name such as `2.0.17.172.in-addr.arpa`, or its `ip6.arpa` equivalent.
 fn reverse_address(name: &str) -> Option<IpAddr> {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     if let Some(reversed) = name.strip_suffix(".in-addr.arpa") {
@@ -347,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn known_names_are_answered_and_turned() {
+    fn answers_known_names_and_rotates_addresses() {
         let (zone, asker) = zone(3);
         let first = |turn| {
             let bytes = query("Web", TYPE::A, false);
@@ -363,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_such_a_record_is_no_error_and_an_unknown_one_is_forwarded() {
+    fn missing_record_type_is_nodata_and_unknown_name_is_forwarded() {
         let (zone, asker) = zone(1);
         let bytes = query("web", TYPE::AAAA, true);
         let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 0));
@@ -378,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_we_could_know_and_do_not_is_nobody() {
+    fn unknown_local_name_is_nxdomain() {
         let (zone, asker) = zone(2);
         let code = |name: &str, kind| {
             let bytes = query(name, kind, false);
@@ -409,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_told_with_port_and_addresses() {
+    fn srv_response_contains_port_and_addresses() {
         let (zone, asker) = zone(3);
         let bytes = query("_80._tcp.web", TYPE::SRV, true);
         let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 1));
@@ -425,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_cut_over_udp_only() {
+    fn oversized_response_is_truncated_only_over_udp() {
         let (zone, asker) = zone(100);
         let plain = query("web", TYPE::A, false);
         let cut = replied(answer(&plain, &zone, &asker, Transport::Udp, 0));
@@ -440,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_turned_back_into_names() {
+    fn answers_reverse_lookups() {
         let (zone, asker) = zone(1);
         let bytes = query("2.0.0.10.in-addr.arpa", TYPE::PTR, false);
         let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 0));
@@ -462,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_it_panic_or_answer_an_answer() {
+    fn random_input_never_panics_and_responses_are_ignored() {
         let (zone, asker) = zone(3);
         let good = query("web", TYPE::A, true);
         let mut seed = 0x9e37_79b9_7f4a_7c15u64;

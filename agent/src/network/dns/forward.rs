@@ -1,9 +1,8 @@
-//! Names that are not ours, asked of other resolvers.
+//! Forwards DNS queries for non-local names to upstream resolvers.
 //!
-//! Invariant: a query is answered or given up within [`PATIENCE`], at once
-//! where the network says that nobody is there, and soon where all have been
-//! silent lately. The query's bytes go out as they came, under an id of our
-//! own.
+//! Invariant: a query is answered or abandoned within [`PATIENCE`]. It fails immediately if the
+//! network reports the upstreams as unreachable, and quickly if all of them have recently been
+//! unresponsive. The query is forwarded unchanged, except for a new random ID.
 
 use super::answer::{Transport, UDP_BYTES_MAX};
 use super::silence::Silences;
@@ -23,18 +22,18 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Longest that a client waits for an answer; its own patience is 5 s.
+/// The overall timeout of a forwarded query. It is below the client's own timeout of 5 s.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// Resolvers asked, as libc does.
+/// The maximum number of upstreams used, as in libc.
 const UPSTREAMS_MAX: usize = 3;
-/// Each is asked so often: a lost datagram is no reason to fail.
+/// Attempts per upstream, so that one lost datagram does not fail the query.
 const ROUNDS: usize = 2;
-/// Longest that an answer is listened for that nobody waits for any more.
+/// How long to keep listening in the background for a late response.
 const LATE: Duration = Duration::from_secs(3);
-/// Such answers listened for at a time: each has a socket and a buffer.
+/// The limit on concurrent background listeners. Each holds a socket and a buffer.
 const LATE_MAX: usize = 16;
 
-/// What was learnt of the resolvers that are asked from one namespace.
+/// The health of the upstreams that are queried from one network namespace.
 #[derive(Debug)]
 pub(super) struct Experience {
     silences: Mutex<Silences>,
@@ -59,7 +58,8 @@ impl Experience {
         self.silences().is_silent(upstream, Instant::now())
     }
 
-    /// A failure is no sign of life: waiting longer for it gains nothing.
+    /// Marks `upstream` as responsive, unless the response is a failure, which is not worth a
+    /// longer timeout.
     fn heard(&self, upstream: SocketAddr, answer: &[u8]) {
         if !is_failure(answer) {
             self.silences().answered(upstream, Instant::now());
@@ -67,13 +67,12 @@ impl Experience {
     }
 }
 
-/// A question on its way, and its answer. It owns all that it needs, so that
-/// it can outlast its asker.
+/// An upstream query in flight. It owns its data, so it can outlive the client's request.
 type Exchange = Pin<Box<dyn Future<Output = io::Result<Vec<u8>>> + Send>>;
 
-/// The first answer of one that could give it, or the first failure of those
-/// that could not; `None`: nobody answered. They are asked from the network
-/// namespace at `from`; `None`: the node's.
+/// Returns the first successful response, or else the first failure response, or `None` if no
+/// upstream responded. Queries are sent from the network namespace at `from`, or from the host's if
+/// it is `None`.
 pub(super) async fn forward(
     query: &[u8],
     upstreams: &[SocketAddr],
@@ -85,7 +84,7 @@ pub(super) async fn forward(
     let asked = upstreams.iter().take(UPSTREAMS_MAX).copied();
     let (silent, living): (Vec<_>, Vec<_>) = asked.partition(|of| experience.is_silent(*of));
     if !living.is_empty() {
-        // Their turn may never come, and they may be back.
+        // Probe unresponsive upstreams in the background to detect their recovery.
         for upstream in &silent {
             listen(exchange(*upstream), *upstream, experience);
         }
@@ -112,7 +111,7 @@ pub(super) async fn forward(
     answer.or_else(|| failed.into_iter().next().map(|(_, answer)| answer))
 }
 
-/// Waits for an answer as long as `upstream` is worth it.
+/// Waits for a response, with a timeout that depends on the health of `upstream`.
 async fn ask(
     mut exchange: Exchange,
     upstream: SocketAddr,
@@ -124,7 +123,7 @@ async fn ask(
     let in_time = async { Some(exchange.as_mut().await) };
     let answer = in_time.or(nothing_after(patience)).await;
     let Some(answer) = answer else {
-        // Many resolvers, or firewalls before them, take no TCP at all.
+        // A TCP timeout does not count: many resolvers and firewalls block TCP.
         if transport == Transport::Udp {
             let now = Instant::now();
             experience.silences().given_up(upstream, asked, now);
@@ -137,7 +136,7 @@ async fn ask(
     Some(answer)
 }
 
-/// Listens for an answer that nobody waits for: it tells that `upstream` lives.
+/// Listens in the background for a response, which marks `upstream` as responsive.
 fn listen(exchange: Exchange, upstream: SocketAddr, experience: &Arc<Experience>) {
     let experience = Arc::clone(experience);
     let listening = async move {
@@ -184,8 +183,8 @@ fn id_of(bytes: &[u8]) -> Option<[u8; 2]> {
     bytes.get(..2)?.try_into().ok()
 }
 
-/// A socket that may ask `upstream`. It stays in the namespace that it was
-/// opened in, whoever uses it.
+/// Opens a socket for querying `upstream`. The socket stays in the namespace where it was created,
+/// whichever thread uses it.
 async fn open(kind: SocketType, upstream: SocketAddr, from: Option<&Path>) -> io::Result<OwnedFd> {
     let family = match upstream {
         SocketAddr::V4(_) => AddressFamily::INET,
@@ -205,7 +204,7 @@ async fn open(kind: SocketType, upstream: SocketAddr, from: Option<&Path>) -> io
 async fn over_udp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io::Result<Vec<u8>> {
     let socket = open(SocketType::DGRAM, upstream, from).await?;
     let socket = UdpSocket::from(Async::new(std::net::UdpSocket::from(socket))?);
-    // Connected: only this resolver is heard, and its absence is told.
+    // A connected socket accepts only this upstream's packets and reports ICMP errors.
     socket.connect(upstream).await?;
     let id = crate::network::random_bytes::<2>();
     socket.send(&with_id(query, id)).await?;
@@ -226,7 +225,7 @@ async fn connect(upstream: SocketAddr, from: Option<&Path>) -> io::Result<TcpStr
         Err(e) => return Err(e.into()),
     }
     let stream = Async::new(std::net::TcpStream::from(socket))?;
-    // It can be written to as soon as it is known what came of it.
+    // The socket becomes writable once the connect has succeeded or failed.
     stream.writable().await?;
     match stream.get_ref().take_error()? {
         Some(e) => Err(e),
@@ -249,8 +248,8 @@ fn is_response(bytes: &[u8]) -> bool {
     bytes.get(2).is_some_and(|flags| flags & 0x80 != 0)
 }
 
-/// Whether another resolver may know better, as libc has it. That there is no
-/// such name is an answer.
+/// Returns whether the response code means that the next upstream should be tried, as in libc.
+/// NXDOMAIN is a valid answer.
 fn is_failure(bytes: &[u8]) -> bool {
     const SERVER_FAILURE: u8 = 2;
     const NOT_IMPLEMENTED: u8 = 4;
@@ -259,7 +258,7 @@ fn is_failure(bytes: &[u8]) -> bool {
     matches!(code, Some(SERVER_FAILURE | NOT_IMPLEMENTED | REFUSED))
 }
 
-/// Over TCP each message has its length, two bytes, before it.
+/// Writes a DNS message over TCP, with its two-byte length prefix.
 pub(super) async fn write_message(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
     let length = u16::try_from(bytes.len()).map_err(|_| io::ErrorKind::InvalidData)?;
     let mut framed = length.to_be_bytes().to_vec();
@@ -308,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn an_upstreams_answer_comes_back_under_the_askers_id() {
+    fn upstream_response_is_returned_with_the_client_id() {
         smol::future::block_on(async {
             let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let address = upstream.local_addr().unwrap();
             let serve = crate::threads::spawn(async move {
                 let mut bytes = [0; 64];
                 let (length, from) = upstream.recv_from(&mut bytes).await.unwrap();
-                // A forged answer first: it must be passed over.
+                // Send a forged response first. It must be ignored.
                 upstream.send_to(&[0, 0, 0x80], from).await.unwrap();
                 bytes[2] |= 0x80;
                 upstream.send_to(&bytes[..length], from).await.unwrap();
@@ -330,13 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn a_question_that_was_lost_is_asked_again() {
+    fn lost_query_is_retried() {
         smol::future::block_on(async {
             let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let address = upstream.local_addr().unwrap();
             let serve = crate::threads::spawn(async move {
                 let mut bytes = [0; 64];
-                // The first one, which it never answers.
+                // Drop the first query.
                 upstream.recv_from(&mut bytes).await.unwrap();
                 let (length, from) = upstream.recv_from(&mut bytes).await.unwrap();
                 bytes[2] |= 0x80;
@@ -350,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_by_tcp_is_passed_on_by_tcp() {
+    fn tcp_query_is_forwarded_over_tcp() {
         smol::future::block_on(async {
             let upstream = smol::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = upstream.local_addr().unwrap();
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_counts_only_when_no_other_knows_better() {
+    fn failure_is_returned_only_if_all_upstreams_fail() {
         smol::future::block_on(async {
             let (mut addresses, mut serving) = (Vec::new(), Vec::new());
             for code in [5, 2, 3] {
@@ -388,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_resolver_costs_little_until_a_late_answer_is_heard() {
+    fn unresponsive_upstream_has_a_short_timeout_until_a_late_response() {
         smol::future::block_on(async {
             let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let upstreams = [upstream.local_addr().unwrap()];
@@ -400,11 +399,11 @@ mod tests {
             let start = Instant::now();
             assert_eq!(ask().await, None);
             assert!(start.elapsed() < ONE_TRY);
-            // Each was asked once, and is lost.
+            // Each query was sent once. Drop both.
             for _ in 0..2 {
                 upstream.recv_from(&mut [0; 64]).await.unwrap();
             }
-            // The link is back, by satellite.
+            // The upstream is reachable again, over a high-latency link.
             let serving = answer_all(upstream, 0, Duration::from_millis(700));
             assert_eq!(ask().await, None);
             until_heard(&experience, upstreams[0]).await;
@@ -414,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_resolver_has_its_place_again_when_it_answers() {
+    fn unresponsive_upstream_regains_its_priority_after_responding() {
         smol::future::block_on(async {
             let first = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let second = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -425,7 +424,7 @@ mod tests {
             wait_in_vain(&experience, upstreams[0], 3);
             let mut serving = vec![answer_all(second, 3, Duration::ZERO)];
             assert_eq!(ask().await.unwrap(), [7, 7, 0x81, 3, 9]);
-            // It was asked as well, though nobody waited for it.
+            // The first upstream was also queried, in the background.
             serving.push(answer_all(first, 0, Duration::ZERO));
             until_heard(&experience, upstreams[0]).await;
             assert_eq!(ask().await.unwrap(), [7, 7, 0x81, 0, 9]);
@@ -434,8 +433,8 @@ mod tests {
     }
 
     #[test]
-    fn nobody_there_is_told_at_once() {
-        // A port that was ours a moment ago, on loopback: refused.
+    fn refused_query_fails_immediately() {
+        // A loopback port that was just closed refuses packets.
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         drop(socket);

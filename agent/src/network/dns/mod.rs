@@ -1,10 +1,11 @@
-//! Names: the resolver that each container finds at 127.0.0.11.
+//! The embedded DNS server that each container reaches at 127.0.0.11.
 //!
-//! Owns the zone (who is called what on which network), the answers, and the
-//! sockets in the containers' namespaces. Invariant: a container sees the
-//! names of its own networks only, and everything else is forwarded to the
-//! node's resolvers, or to the container's; whatever bytes come in, a query
-//! costs bounded time and memory. It does not know where names come from.
+//! Contains the zone (the names on each network), the query handling, and the sockets in the
+//! containers' namespaces. The caller fills the zone.
+//!
+//! Invariants: a container sees only the names of its own networks. All other queries are forwarded
+//! to the node's or the container's upstream resolvers. Every query takes bounded time and memory,
+//! whatever its content.
 
 mod answer;
 mod forward;
@@ -19,5 +20,5 @@ pub(super) use zone::{Asker, Service, SrvPort, Zone};
 
 use std::sync::{Arc, RwLock};
 
-/// The names of the whole node, as all its resolvers see them.
+/// The node's zone, shared by the resolvers of all its containers.
 pub(super) type SharedZone = Arc<RwLock<Zone>>;

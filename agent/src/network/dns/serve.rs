@@ -1,9 +1,7 @@
-//! The sockets at 127.0.0.11 in one container's namespace, and the tasks that
-//! answer on them.
+//! Serves DNS on the sockets at 127.0.0.11 in one container's namespace.
 //!
-//! Invariant: a container can keep only so many queries and connections of
-//! its own in flight, and a flood of one container costs no other anything
-//! but its share of one core.
+//! Invariant: each container has a limit on queries and connections in flight. A container that
+//! floods its resolver costs the others no more than its share of one CPU core.
 
 use super::SharedZone;
 use super::answer::{Outcome, Transport, answer, failure};
@@ -24,25 +22,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-/// Queries of one container that wait for the node's resolvers at a time;
-/// more are answered "server failure", and clients try again.
+/// The limit on concurrently forwarded queries per container. Further queries get SERVFAIL, and
+/// clients retry.
 const FORWARDED_MAX: usize = 64;
-/// TCP connections of one container at a time.
+/// The limit on concurrent TCP connections per container.
 const CONNECTIONS_MAX: usize = 16;
-/// A TCP client that asks nothing for so long is closed.
+/// The idle timeout of a TCP connection.
 const IDLE: Duration = Duration::from_secs(10);
 /// Largest query accepted, bytes.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Wait after an error of a socket, so that a persistent one does not spin.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
-/// Of the core that all resolvers of a node share, what one container's takes
-/// at most: this part of the time, after a burst that costs so much. On a
-/// small board that is some thousand answers a second; more queries wait in
-/// the container's own socket, and are dropped there.
+/// The rate limit. After a burst worth `BURST`, one container's resolver gets at most
+/// 1/`PART_OF_TIME` of the core that all resolvers share. On a small node that is a few thousand
+/// responses per second. Excess queries queue in the container's own socket and are dropped there.
 const PART_OF_TIME: u32 = 4;
 const BURST: Duration = Duration::from_millis(20);
-/// Ports tried, from one that the container's id names: the same after a
-/// restart of the agent, so that flows in the kernel's memory stay right.
+/// The port range for the resolver's sockets. The first port tried is derived from the container
+/// ID, so it is the same after an agent restart and conntrack entries stay valid.
 const FIRST_PORT: u16 = 33000;
 const PORT_SPAN: u16 = 20000;
 const PORT_TRIES: u16 = 50;
@@ -54,7 +51,7 @@ pub(in crate::network) struct Sockets {
 }
 
 impl Sockets {
-    /// Opens them in the caller's network namespace; loopback must be up.
+    /// Opens the sockets in the caller's network namespace. Loopback must be up.
     pub(in crate::network) fn open(container: &str) -> Result<Self> {
         let mut hasher = DefaultHasher::new();
         container.hash(&mut hasher);
@@ -74,7 +71,8 @@ impl Sockets {
         )))
     }
 
-    /// Those that were kept open: one of each kind, at the resolver's address.
+    /// Reuses the sockets kept open from the previous agent. Requires one UDP and one TCP socket,
+    /// both bound to the resolver's address.
     pub(in crate::network) fn kept(held: Vec<OwnedFd>) -> Option<Self> {
         use rustix::net::{SocketType, sockopt::socket_type};
         let (mut udp, mut tcp) = (None, None);
@@ -92,7 +90,7 @@ impl Sockets {
         (is_right(udp.local_addr()) && is_right(tcp.local_addr())).then_some(Self { udp, tcp })
     }
 
-    /// UDP's and TCP's.
+    /// Returns the UDP and the TCP port.
     pub(in crate::network) fn ports(&self) -> Result<(u16, u16)> {
         Ok((self.udp.local_addr()?.port(), self.tcp.local_addr()?.port()))
     }
@@ -104,15 +102,15 @@ struct Shared {
     asker: RwLock<Asker>,
     /// The container's namespace.
     netns: PathBuf,
-    /// What was learnt of the resolvers that are asked from there.
+    /// The health of the upstreams that are queried from the container's namespace.
     experience: Arc<Experience>,
     pace: Mutex<Pace>,
-    /// Counts answers, to turn them.
+    /// Counts queries, to rotate the addresses in responses.
     turn: AtomicUsize,
     forwarded: Arc<Semaphore>,
 }
 
-/// A container's resolver; it ends when this is dropped.
+/// A container's DNS server. It stops when dropped.
 pub(in crate::network) struct Server {
     shared: Arc<Shared>,
     sockets: (UdpSocket, TcpListener),
@@ -151,14 +149,14 @@ impl Server {
         })
     }
 
-    /// Copies of its sockets.
+    /// Returns duplicates of the server's sockets.
     pub(in crate::network) fn sockets(&self) -> Vec<OwnedFd> {
         let (udp, tcp) = &self.sockets;
         let copies = [udp.as_fd(), tcp.as_fd()].map(|socket| socket.try_clone_to_owned());
         copies.into_iter().flatten().collect()
     }
 
-    /// The container joined or left a network, or was renamed.
+    /// Updates the container's view after it joined or left a network, or was renamed.
     pub(in crate::network) fn set_asker(&self, asker: Asker) {
         *self
             .shared
@@ -172,14 +170,14 @@ impl Shared {
     fn outcome(&self, query: &[u8], transport: Transport) -> Outcome {
         let zone = self.zone.read().unwrap_or_else(PoisonError::into_inner);
         let asker = self.asker.read().unwrap_or_else(PoisonError::into_inner);
-        // Mixed: who asks for A and AAAA by turns would see every other order only.
+        // Hash the counter, or a client alternating A and AAAA would see only half the rotations.
         let count = self.turn.fetch_add(1, Ordering::Relaxed);
         let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count);
         answer(query, &zone, &asker, transport, turn as usize)
     }
 
-    /// Who is asked, from which namespace (`None`: the node's), and what was
-    /// learnt of those that are asked from there.
+    /// Returns the upstreams, the namespace to query them from (`None` for the host's), and their
+    /// health state.
     fn upstreams(&self) -> (Vec<SocketAddr>, Option<&Path>, &Arc<Experience>) {
         let asker = self.asker.read().unwrap_or_else(PoisonError::into_inner);
         match &asker.upstreams {
@@ -193,7 +191,7 @@ impl Shared {
         }
     }
 
-    /// After an answer: others have their turn, and who floods rests.
+    /// Yields after a query, or sleeps if the container has exceeded its rate limit.
     async fn rest(&self, begun: Instant) {
         let rest = {
             let mut pace = self.pace.lock().unwrap_or_else(PoisonError::into_inner);
@@ -219,7 +217,7 @@ fn refusal(query: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// What a container's answers have cost lately.
+/// A rate limiter based on the time recently spent on a container's queries.
 struct Pace {
     debt: Duration,
     last: Instant,
@@ -233,8 +231,8 @@ impl Pace {
         }
     }
 
-    /// After an answer that was begun at `begun` and cost so much: how long to
-    /// rest.
+    /// Accounts for a query that started at `begun` and took `cost`. Returns how long to sleep, if
+    /// at all.
     fn pay(&mut self, begun: Instant, cost: Duration) -> Option<Duration> {
         let paid = begun.saturating_duration_since(self.last) / PART_OF_TIME;
         self.debt = self.debt.saturating_sub(paid) + cost;
@@ -276,7 +274,7 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
             },
         };
         if let Some(reply) = reply {
-            // The asker is gone, or does not read: its own loss.
+            // Ignore errors: the client is gone or is not reading.
             let _ = socket.send_to(&reply, from).await;
         }
         shared.rest(begun).await;
@@ -286,7 +284,7 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
 async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        // No more are taken in than may be: the rest wait in the kernel.
+        // Accept only up to the limit. Other connections wait in the listen backlog.
         let permit = connections.acquire_arc().await;
         match listener.accept().await {
             Ok((stream, _)) => {
@@ -339,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_floods_gets_a_part_of_the_time() {
+    fn flooding_client_is_limited_to_its_share_of_time() {
         let start = Instant::now();
         let mut pace = Pace {
             debt: Duration::ZERO,

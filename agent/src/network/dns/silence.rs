@@ -1,33 +1,33 @@
-//! Which resolvers have fallen silent, and how long each is worth waiting for.
-//! Pure: the time is told.
+//! Tracks unresponsive upstream resolvers and chooses the timeout for each. No I/O: the caller
+//! passes the time.
 //!
-//! Invariant: one is silent after [`SILENT_AFTER`] waits in vain, one after
-//! another, without any answer meanwhile. The first answer ends that, also one
-//! that comes too late for who asked: a slow link is not a dead one.
+//! Invariant: an upstream is silent after [`SILENT_AFTER`] consecutive timeouts with no response in
+//! between. Any response resets this, even one that arrives too late for the client, because a slow
+//! link is not a dead one.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// Longest that a resolver is waited for before the next is asked.
+/// The timeout for one upstream before the next is tried.
 pub(super) const ONE_TRY: Duration = Duration::from_millis(1500);
-/// The same for a silent one: most that are back answer within this.
+/// The timeout for a silent upstream. Most upstreams that have recovered respond within it.
 const SILENT_TRY: Duration = Duration::from_millis(250);
 const SILENT_AFTER: u8 = 3;
-/// One that nobody has waited for since gets a whole try again.
+/// A silent upstream gets the full timeout again this long after its last timeout.
 const REMEMBERED: Duration = Duration::from_secs(300);
-/// Resolvers remembered; a board that moves meets new ones.
+/// The maximum number of upstreams tracked. A node that moves between LANs sees new ones.
 const RESOLVERS_MAX: usize = 8;
 
-/// The one that was learnt of last is at the end.
+/// The state of each upstream, with the most recently updated last.
 #[derive(Debug, Default)]
 pub(super) struct Silences(Vec<Heard>);
 
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     of: SocketAddr,
-    /// Waits in vain since its last answer.
+    /// Timeouts since the last response.
     in_vain: u8,
-    /// When it answered, or the last of these waits ended.
+    /// The time of the last response or timeout.
     last: Instant,
 }
 
@@ -40,10 +40,10 @@ impl Silences {
         });
     }
 
-    /// Who asked it at `asked` waits no longer.
+    /// Records a timeout of a query that was sent at `asked`.
     pub(super) fn given_up(&mut self, of: SocketAddr, asked: Instant, now: Instant) {
         let known = self.get(of);
-        // It has answered another one since, or both met the same bad moment.
+        // The upstream has responded since, or a concurrent query already counted this outage.
         if known.is_some_and(|known| known.last > asked) {
             return;
         }
@@ -90,7 +90,7 @@ mod tests {
         SocketAddr::from(([192, 0, 2, 53], port))
     }
 
-    /// Waits in vain from `start` on, one after another; when the last ended.
+    /// Records `times` consecutive timeouts from `start`. Returns the time of the last.
     fn wait_in_vain(silences: &mut Silences, start: Instant, times: u8) -> Instant {
         (0..times).fold(start, |asked, _| {
             let now = asked + silences.patience(resolver(1), asked);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_ends_after_some_waits_and_returns_with_an_answer() {
+    fn timeout_shrinks_after_repeated_timeouts_and_resets_on_a_response() {
         let mut silences = Silences::default();
         let now = wait_in_vain(&mut silences, Instant::now(), SILENT_AFTER - 1);
         assert_eq!(silences.patience(resolver(1), now), ONE_TRY);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn many_that_wait_at_once_count_as_one_and_not_after_an_answer() {
+    fn concurrent_timeouts_count_once_and_not_after_a_response() {
         let mut silences = Silences::default();
         let asked = Instant::now();
         for late in 0..20 {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_silence_is_tried_once_and_few_are_remembered() {
+    fn silence_expires_for_one_try_and_tracked_upstreams_are_bounded() {
         let mut silences = Silences::default();
         let now = wait_in_vain(&mut silences, Instant::now(), SILENT_AFTER);
         let later = now + REMEMBERED;

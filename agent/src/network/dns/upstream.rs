@@ -1,6 +1,7 @@
-//! Who is asked for other names. The node's own resolvers are read as they are
-//! now: a board gets them from its LAN long after its first container has
-//! started, and other ones when it moves.
+//! Selects the upstream resolvers for non-local names.
+//!
+//! The node's `resolv.conf` is reread whenever it changes. A node may get its resolvers from the
+//! LAN long after its first container has started, and gets different ones when it moves.
 
 use super::forward::Experience;
 use super::zone::Upstreams;
@@ -20,15 +21,15 @@ const DNS_PORT: u16 = 53;
 pub(in crate::network) struct NodeResolvers {
     path: PathBuf,
     seen: Mutex<Seen>,
-    /// All containers': who is silent to one is silent to the others.
+    /// Upstream health, shared by all containers that use the node's resolvers.
     pub(super) experience: Arc<Experience>,
 }
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// `None`: not looked at, or not there.
+    /// The file's modification time. `None` if it has not been read yet or does not exist.
     changed: Option<SystemTime>,
-    /// As they are written: an interface that comes back has another number.
+    /// The servers as text, because a recreated interface gets a different index.
     servers: Vec<String>,
 }
 
@@ -57,9 +58,9 @@ impl NodeResolvers {
     }
 }
 
-/// Who is asked for a container that has the addresses `own`. Those that it
-/// wishes are asked from its own namespace, as dockerd does: they may be
-/// there only. Without a way out, that is who is on its networks.
+/// Returns the upstreams for a container with the addresses `own`. As in dockerd, the servers in
+/// `wished` are queried from the container's namespace, since they may be reachable only there.
+/// Without an external route, only those on loopback or on its own networks are kept.
 pub(in crate::network) fn upstreams(
     wished: &[String],
     own: &[Prefix],
@@ -67,7 +68,7 @@ pub(in crate::network) fn upstreams(
 ) -> Upstreams {
     let is_near = |ip: IpAddr| ip.is_loopback() || own.iter().any(|own| own.contains(ip));
     let mut asked = servers(wished);
-    // Its resolver would ask itself.
+    // Exclude the embedded resolver, which would forward to itself.
     asked.retain(|server| server.ip() != RESOLVER && (leads_out || is_near(server.ip())));
     match (asked.is_empty(), leads_out) {
         (false, _) => Upstreams::These(asked),
@@ -76,12 +77,12 @@ pub(in crate::network) fn upstreams(
     }
 }
 
-/// Those that are addresses.
+/// Parses server addresses and skips invalid ones.
 fn servers(texts: &[String]) -> Vec<SocketAddr> {
     texts.iter().filter_map(|text| server(text)).collect()
 }
 
-/// An address of a link alone has its interface behind it: `fe80::1%eth0`.
+/// Parses a server address. A link-local address has an interface suffix: `fe80::1%eth0`.
 fn server(text: &str) -> Option<SocketAddr> {
     let Some((address, interface)) = text.split_once('%') else {
         let address: IpAddr = text.parse().ok()?;
@@ -92,7 +93,7 @@ fn server(text: &str) -> Option<SocketAddr> {
     Some(address.into())
 }
 
-/// The number of an interface by its name.
+/// Returns the index of the named interface.
 fn index_of(interface: &str) -> Option<u32> {
     let (family, kind) = (AddressFamily::INET, SocketType::DGRAM);
     let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None);
@@ -104,16 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_of_a_link_is_asked_there() {
+    fn link_local_server_gets_its_interface_scope() {
         let texts = ["fe80::1%lo", "fe80::2%7", "fe80::3%none", "192.0.2.1%lo"];
-        // The loopback is the first interface everywhere.
+        // Loopback always has index 1.
         let wanted = ["[fe80::1%1]:53", "[fe80::2%7]:53"];
         let wanted: Vec<SocketAddr> = wanted.iter().map(|of| of.parse().unwrap()).collect();
         assert_eq!(servers(&texts.map(str::to_owned)), wanted);
     }
 
     #[test]
-    fn who_has_no_way_out_asks_its_neighbours_only() {
+    fn container_without_external_route_uses_only_on_link_servers() {
         let own = [Prefix::parse("10.1.0.2/24").unwrap()];
         let of = |wished: &[&str], leads_out: bool| {
             let wished: Vec<String> = wished.iter().map(|of| (*of).to_owned()).collect();

@@ -1,22 +1,22 @@
-//! Who is called what on which network. Pure.
+//! The DNS names on each network, and lookups in them. No I/O.
 
 use crate::network::nft::Prefix;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// Prefix of the name that always stands for each task of a service.
+/// The prefix of the name that always resolves to all tasks of a service.
 const TASKS: &str = "tasks.";
 
 /// The names of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Names {
-    /// As users write it.
+    /// The network's name, in lower case.
     network: String,
-    /// Its addresses: who is none of ours there is nobody's.
+    /// The network's subnets. Reverse lookups of unknown addresses in them get NXDOMAIN.
     blocks: Vec<Prefix>,
-    /// Lower case → addresses; none: the name exists, and nothing is there.
+    /// Addresses by lower-case name. An empty list means that the name exists without addresses.
     addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// Lower case → the services of that name.
+    /// Services by lower-case name.
     services: BTreeMap<String, Vec<Service>>,
     /// The first name an address was given.
     reverse: BTreeMap<IpAddr, String>,
@@ -25,25 +25,25 @@ struct Names {
 /// A service on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::network) struct Service {
-    /// None: its name means its tasks.
+    /// If empty, the service name resolves to the tasks' addresses.
     pub(in crate::network) virtual_ips: Vec<IpAddr>,
     /// Task's name → its addresses.
     pub(in crate::network) tasks: Vec<(String, Vec<IpAddr>)>,
     pub(in crate::network) ports: Vec<SrvPort>,
 }
 
-/// A port of a service that has a name, or another number outside.
+/// A service port that has a name or a different published number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::network) struct SrvPort {
     /// Lower case; may be empty.
     pub(in crate::network) name: String,
     pub(in crate::network) protocol: String,
     pub(in crate::network) published: u16,
-    /// What the tasks listen at.
+    /// The port that the tasks listen on.
     pub(in crate::network) target: u16,
 }
 
-/// One that serves, for an SRV record.
+/// The target of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) name: String,
@@ -51,14 +51,14 @@ pub(super) struct Target {
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// What is known of a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Known<T> {
-    /// It is here; what is asked of it may be empty all the same.
+    /// The name exists, though it may have no records of the requested type.
     Here(T),
-    /// Nobody anywhere is called that.
+    /// The name does not exist (NXDOMAIN).
     Nobody,
-    /// Nobody here is, but somebody else may be.
+    /// The name is not local, but an upstream may know it.
     NotOurs,
 }
 
@@ -66,24 +66,24 @@ pub(super) enum Known<T> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::network) struct Zone(BTreeMap<String, Names>);
 
-/// What one container may ask.
+/// One container's view of the zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::network) struct Asker {
-    /// Ids of its networks, the one with its default route first.
+    /// The IDs of the container's networks, starting with the one that has its default route.
     pub(in crate::network) networks: Vec<String>,
-    /// Its private names for others (`--link`): alias → name.
+    /// The container's private aliases (`--link`), mapped to the real names.
     pub(in crate::network) links: BTreeMap<String, String>,
     pub(in crate::network) upstreams: Upstreams,
 }
 
-/// Where other names are asked for.
+/// Where queries for non-local names are forwarded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::network) enum Upstreams {
-    /// Of the node's resolvers.
+    /// To the node's resolvers.
     Node,
-    /// Of these, from the container's own namespace.
+    /// To these servers, from the container's own namespace.
     These(Vec<SocketAddr>),
-    /// Of nobody: its networks are internal, and nobody on them was named.
+    /// Not forwarded: the container's networks are internal, and no server on them is configured.
     #[default]
     Nowhere,
 }
@@ -95,7 +95,7 @@ impl Zone {
         names.blocks = blocks;
     }
 
-    /// One more address of a name, or a name without any.
+    /// Adds an address to a name. With `None`, only registers the name.
     pub(in crate::network) fn add(&mut self, network: &str, name: &str, address: Option<IpAddr>) {
         let Some(names) = self.0.get_mut(network) else {
             return;
@@ -113,8 +113,8 @@ impl Zone {
             .or_insert_with(|| name.to_owned());
     }
 
-    /// A service's name and its `tasks.` twin. The name is the service's even
-    /// where containers are called so; several services may share it.
+    /// Adds a service's name and its `tasks.` name. A service takes precedence over containers with
+    /// the same name. Several services may share a name.
     pub(in crate::network) fn add_service(&mut self, network: &str, name: &str, service: &Service) {
         let Some(names) = self.0.get_mut(network) else {
             return;
@@ -143,18 +143,18 @@ impl Zone {
     pub(super) fn resolve(&self, asker: &Asker, name: &str) -> Known<Vec<IpAddr>> {
         let name = plain(asker, name);
         if srv_parts(&name).is_some() {
-            // It is there for SRV only.
+            // The name only has SRV records.
             return self.serve(asker, &name).map(|_| Vec::new());
         }
         match self.addresses(asker, &name) {
             Some(addresses) => Known::Here(addresses),
-            // `tasks.NAME` is a word of ours; `tasks.example.org` is not.
+            // `tasks.NAME` is always local, but `tasks.example.org` is not.
             None if is_tasks_of_nobody(&name) => Known::Nobody,
             None => asker.unknown(),
         }
     }
 
-    /// `None`: nobody here is called that.
+    /// Returns a name's addresses, or `None` if it is unknown on the container's networks.
     fn addresses(&self, asker: &Asker, name: &str) -> Option<Vec<IpAddr>> {
         let mut found: Option<Vec<IpAddr>> = None;
         for id in &asker.networks {
@@ -172,11 +172,11 @@ impl Zone {
         found
     }
 
-    /// Who serves `_PORT._PROTOCOL.NAME`.
+    /// Returns the SRV targets for `_PORT._PROTOCOL.NAME`.
     pub(super) fn serve(&self, asker: &Asker, name: &str) -> Known<Vec<Target>> {
         let name = plain(asker, name);
         let Some(((port, protocol), of)) = srv_parts(&name) else {
-            // Any other name has no such record; whether it exists is told.
+            // Other names have no SRV records, so only report whether the name exists.
             return self.resolve(asker, &name).map(|_| Vec::new());
         };
         let of = plain(asker, of);
@@ -207,7 +207,7 @@ impl Zone {
         }
     }
 
-    /// The name of an address, with its network behind it.
+    /// Returns the name of an address, in the form `NAME.NETWORK`.
     pub(super) fn reverse(&self, asker: &Asker, address: IpAddr) -> Known<String> {
         let networks = || asker.networks.iter().filter_map(|id| self.0.get(id));
         let named = networks().find_map(|names| {
@@ -234,14 +234,14 @@ impl<T> Known<T> {
 }
 
 impl Names {
-    /// `web.front` is `web` on the network `front`.
+    /// Strips this network's suffix: `web.front` is `web` on the network `front`.
     fn short<'a>(&self, name: &'a str) -> Option<&'a str> {
         name.strip_suffix(&self.network)?.strip_suffix('.')
     }
 }
 
 impl Asker {
-    /// Where nobody else can be asked, nobody else is there.
+    /// Returns the result for an unknown name: NXDOMAIN if there is no upstream to forward to.
     fn unknown<T>(&self) -> Known<T> {
         match self.upstreams {
             Upstreams::Nowhere => Known::Nobody,
@@ -251,8 +251,8 @@ impl Asker {
 }
 
 impl Service {
-    /// The port that its tasks listen at: by name, by published number, or
-    /// any number as it is.
+    /// Returns the port that the tasks listen on, matched by port name or published number. Any
+    /// other nonzero number is returned unchanged.
     fn port(&self, asked: &str, protocol: &str) -> Option<u16> {
         let number: Option<u16> = asked.parse().ok();
         let of_protocol = || self.ports.iter().filter(|port| port.protocol == protocol);
@@ -277,7 +277,8 @@ impl Service {
     }
 }
 
-/// Lower case, without the root's dot, the asker's own words replaced.
+/// Normalizes a name: converts it to lower case, removes the trailing dot and resolves `--link`
+/// aliases.
 fn plain(asker: &Asker, name: &str) -> String {
     let name = name.trim_end_matches('.').to_lowercase();
     asker.links.get(&name).map_or(name, |n| n.to_lowercase())
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn names_end_at_their_network() {
+    fn names_resolve_only_on_their_own_network() {
         let zone = zone();
         let count =
             |networks: &[&str], name: &str| here(zone.resolve(&asker(networks), name)).len();
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_all_its_tasks_or_is_known_and_empty() {
+    fn service_resolves_to_vip_or_tasks_and_exists_without_tasks() {
         let zone = zone();
         let of = |name: &str| here(zone.resolve(&asker(&["n2"]), name));
         assert_eq!(of("api").len(), 2);
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_have_names() {
+    fn reverse_lookup_returns_name_and_network() {
         let of = |networks: &[&str], address: &str| zone().reverse(&asker(networks), ip(address));
         assert_eq!(here(of(&["n2"], "10.2.0.5")), "api.back");
         assert_eq!(here(of(&["n2"], "10.2.0.9")), "vip.back");
