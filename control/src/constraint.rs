@@ -1,8 +1,7 @@
-//! Placement constraints, `node.labels.disk == ssd`, and which nodes a placement
-//! allows.
+//! Parses placement constraints such as `node.labels.disk == ssd`, and decides which nodes a
+//! placement allows.
 //!
-//! A leaf: requests check them, planning applies them, and images go ahead of
-//! tasks by them.
+//! Used by request validation, the planner and image prefetching. It depends on none of them.
 
 use crate::model::*;
 
@@ -14,7 +13,7 @@ pub(crate) struct Constraint {
     value: String,
 }
 
-/// What of a node a constraint is about.
+/// The node attribute that a constraint tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Subject {
     Id,
@@ -31,8 +30,10 @@ enum Subject {
 }
 
 impl Constraint {
+    /// Parses `key==value` or `key!=value`.
+    ///
     /// # Errors
-    /// swarmkit's words for what is wrong.
+    /// Returns swarmkit's message for an invalid constraint.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let found = ["==", "!="]
             .into_iter()
@@ -54,7 +55,8 @@ impl Constraint {
         })
     }
 
-    /// Those of a service; what does not parse was refused when it came.
+    /// Returns the constraints of a placement. Skips invalid ones, which request validation has
+    /// already rejected.
     pub(crate) fn of(placement: Option<&Placement>) -> Vec<Self> {
         let texts = placement.map_or(&[][..], |placement| &placement.constraints);
         texts
@@ -63,8 +65,8 @@ impl Constraint {
             .collect()
     }
 
-    /// Unknown keys match nothing, missing labels are empty, case does not
-    /// count.
+    /// Returns true if `node` satisfies the constraint. Unknown keys never match, a missing label
+    /// counts as empty, and values are compared case-insensitively.
     pub(crate) fn is_met_by(&self, node: &Node) -> bool {
         let about = &node.description;
         match &self.subject {
@@ -98,7 +100,7 @@ impl Constraint {
         self.accepts(labels.get(label).map_or("", String::as_str))
     }
 
-    /// An address, or a block of addresses; anything else matches nothing.
+    /// Matches `addr` against an IP address or CIDR block. Any other value never matches.
     fn accepts_address(&self, addr: &str) -> bool {
         let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
         let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
@@ -137,11 +139,11 @@ impl Subject {
 const NODE_LABELS: &str = "node.labels.";
 const ENGINE_LABELS: &str = "engine.labels.";
 
-/// Which nodes tasks may go to, whatever is taken there.
+/// Decides which nodes may run a service's tasks, regardless of the resources in use there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Eligibility {
     constraints: Vec<Constraint>,
-    /// What the image has variants for; none: nobody has said.
+    /// The platforms that the image supports. Empty if unspecified.
     platforms: Vec<Platform>,
 }
 
@@ -153,7 +155,8 @@ impl Eligibility {
         }
     }
 
-    /// All that planning asks one by one, to say what rules a node out.
+    /// Returns true if `node` passes all checks. The planner runs them one by one to report which
+    /// one excludes a node.
     pub(crate) fn includes(&self, node: &Node) -> bool {
         node.takes_tasks() && self.are_constraints_met_by(node) && self.has_variant_for(node)
     }
@@ -162,17 +165,17 @@ impl Eligibility {
         self.constraints.iter().all(|of| of.is_met_by(node))
     }
 
-    /// Whether the image runs there.
+    /// Returns true if the image supports the node's platform.
     pub(crate) fn has_variant_for(&self, node: &Node) -> bool {
         let own = &node.description.platform;
-        // Docker's client leaves out an architecture that the image calls `arm`.
-        // Alone, that is any; beside others it is still ARM's.
+        // Docker's client sends an empty architecture for `arm`. If no platform names an
+        // architecture, empty matches any node. Otherwise it means ARM.
         let names_one = self.platforms.iter().any(|of| !of.architecture.is_empty());
         let family = arch_family(&own.architecture);
         let is_arm = matches!(family, "arm" | "arm64");
         let is_own = |arch: &str| match arch {
             "" => !names_one || is_arm,
-            // Boards of 64 bits run these, too.
+            // 64-bit nodes also run 32-bit images.
             "arm" => is_arm,
             "386" => matches!(family, "386" | "amd64"),
             arch => arch == family || arch == normal_arch(&own.architecture),
@@ -187,13 +190,12 @@ impl Eligibility {
     }
 }
 
-/// What tasks are spread over.
+/// A spread preference: the label whose values tasks are spread across.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Spread(Subject);
 
 impl Spread {
-    /// The preferences of a service that name a label; others count for
-    /// nothing, as with Docker.
+    /// Returns the spread preferences that name a label. Others are ignored, as in Docker.
     pub(crate) fn of(placement: Option<&Placement>) -> Vec<Self> {
         let preferences = placement.map_or(&[][..], |placement| &placement.preferences);
         let spreads = preferences.iter().filter_map(|of| of.spread.as_ref());
@@ -204,7 +206,7 @@ impl Spread {
             .collect()
     }
 
-    /// The node's value of the label; empty without one.
+    /// Returns the node's value for the label, or an empty string.
     pub(crate) fn value<'a>(&self, node: &'a Node) -> &'a str {
         let found = match &self.0 {
             Subject::NodeLabel(label) => node.spec.labels.get(label),
@@ -215,7 +217,7 @@ impl Spread {
     }
 }
 
-/// An address or a block: its base and how many bits of it count.
+/// Parses an IP address or CIDR block into its base address and prefix length.
 fn block(text: &str) -> Option<(std::net::IpAddr, u32)> {
     let (base, bits) = match text.split_once('/') {
         Some((base, bits)) => (base, bits.parse::<u32>().ok()?),
@@ -237,7 +239,7 @@ fn is_in_block(base: std::net::IpAddr, bits: u32, ip: std::net::IpAddr) -> bool 
     cut(one) == cut(other)
 }
 
-/// The kernel's name of an architecture as Go and images have it.
+/// Converts the kernel's architecture name to the one that Go and images use.
 fn normal_arch(arch: &str) -> &str {
     match arch {
         "x86_64" => "amd64",
@@ -246,7 +248,7 @@ fn normal_arch(arch: &str) -> &str {
     }
 }
 
-/// What images call the architecture of a node: its variants are one.
+/// Returns the image architecture for a node's architecture. All 32-bit ARM variants map to `arm`.
 fn arch_family(arch: &str) -> &str {
     match arch {
         "armv6l" | "armv7l" | "armv8l" => "arm",
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn constraints_are_met_or_not() {
+    fn constraints_match_node_attributes() {
         let table = [
             ("node.id==abc", true),
             ("node.hostname != pi-1", false),
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_architecture_has_several_names() {
+    fn architecture_constraints_accept_aliases() {
         let table = [
             ("x86_64", "amd64", true),
             ("amd64", "x86_64", true),
@@ -333,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_for_some_machines() {
+    fn image_platforms_select_compatible_nodes() {
         let machines = ["aarch64", "armv7l", "", "x86_64"];
         let table: [(&[&str], [bool; 4]); 7] = [
             (&[], [true; 4]),
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_dockers_words() {
+    fn parse_errors_use_dockers_messages() {
         let table = [
             ("node.role", "constraint expected one operator from ==, !="),
             ("node role==x", "key 'node role' is invalid"),

@@ -1,42 +1,41 @@
-//! One log and what waits for it: records that are to be written, one write
-//! under way.
+//! The write queue of one log. It batches records, encrypts them and produces the writes.
 //!
-//! **Invariant:** a log has at most one write under way (see
-//! [`crate::journal`]); what comes meanwhile goes into the next one together.
+//! Invariant: a log has at most one write in flight (see [`crate::journal`]). Records that arrive
+//! meanwhile are batched into the next write.
 
 use crate::journal::{Journal, Older, Write};
 use crate::random::Random;
 use crate::seal::{LogKey, Seal};
 use serde::Serialize;
 
-/// Records on their way to one log.
+/// The queued records and write state of one log.
 #[derive(Debug)]
 pub(crate) struct Disk<R> {
     journal: Journal,
-    /// `None`: what it says may be read by who has the disk.
+    /// The encryption state. `None` if the log is stored in plaintext.
     seal: Option<Seal>,
     queue: Vec<R>,
     under_way: Option<u64>,
-    /// The next write replaces everything.
+    /// The next write rewrites the entire log.
     is_to_replace: bool,
-    /// What becomes of older files when it does.
+    /// What a rewrite does with older log files.
     older: Older,
     rekeying: Rekeying,
 }
 
-/// How far it is that everything is sealed with the key of now.
+/// Progress of re-encrypting the log with the current key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rekeying {
-    /// The next write is to do it.
+    /// The next rewrite must re-encrypt the log.
     Wanted,
     UnderWay,
-    /// And nobody was told.
+    /// Finished, but not yet reported by `take_rekeyed`.
     Done,
     Told,
 }
 
 impl<R: Serialize> Disk<R> {
-    /// `is_torn`: what is there must be written anew before anything else.
+    /// Creates the queue. If `is_torn`, the first write rewrites the entire log.
     pub(crate) fn new(journal: Journal, seal: Option<Seal>, is_torn: bool) -> Self {
         Self {
             journal,
@@ -49,8 +48,8 @@ impl<R: Serialize> Disk<R> {
         }
     }
 
-    /// Everything is sealed with that from now on, what is there already too:
-    /// see [`Disk::take_rekeyed`].
+    /// Switches to a new key and schedules re-encryption of the existing records.
+    /// [`Disk::take_rekeyed`] reports completion.
     pub(crate) fn rekey(&mut self, seal: Seal) {
         self.seal = Some(seal);
         let is_clean = self.journal.is_empty() && self.under_way.is_none();
@@ -61,14 +60,14 @@ impl<R: Serialize> Disk<R> {
         };
     }
 
-    /// The same where the file is damaged, and stays until something is written:
-    /// it is sealed with an older key, without which nobody could mend it.
+    /// Switches to a new key but leaves a damaged file in place until the next write. Completion is
+    /// not reported before then, because repairing the file needs the old key.
     pub(crate) fn rekey_damaged(&mut self, seal: Seal) {
         self.seal = Some(seal);
         self.rekeying = Rekeying::Wanted;
     }
 
-    /// The key that everything is sealed with, once after it was not.
+    /// Returns the current key once, when re-encryption has finished.
     pub(crate) fn take_rekeyed(&mut self) -> Option<LogKey> {
         if self.rekeying != Rekeying::Done {
             return None;
@@ -81,8 +80,7 @@ impl<R: Serialize> Disk<R> {
         self.queue.extend(records);
     }
 
-    /// The next write is to be a compact one if the log has grown well beyond
-    /// `floor_bytes`, or in any case if `is_due`.
+    /// Schedules a rewrite if `is_due` or if the log has grown well beyond `floor_bytes`.
     pub(crate) fn compact(&mut self, floor_bytes: u64, is_due: bool, older: Older) {
         if is_due || self.journal.is_bloated(floor_bytes) {
             self.is_to_replace = true;
@@ -90,13 +88,13 @@ impl<R: Serialize> Disk<R> {
         }
     }
 
-    /// There is something to write, and nothing under way.
+    /// Returns true if there is something to write and no write is in flight.
     pub(crate) fn is_ready(&self) -> bool {
         let wants = !self.queue.is_empty() || self.is_to_replace;
         wants && self.under_way.is_none()
     }
 
-    /// Everything is durable.
+    /// Returns true if all records are durable.
     pub(crate) fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.under_way.is_none()
     }
@@ -105,8 +103,8 @@ impl<R: Serialize> Disk<R> {
         self.under_way.is_some()
     }
 
-    /// The next write, to be acknowledged as `number`. `all` gives everything
-    /// that is to be kept, the queue included, for when the log is replaced.
+    /// Returns the next write, to be acknowledged as `number`. For a rewrite, `all` must return
+    /// every record to keep, including the queued ones.
     pub(crate) fn write(
         &mut self,
         number: u64,
@@ -148,7 +146,7 @@ impl<R: Serialize> Disk<R> {
         write
     }
 
-    /// What becomes of older files: with their key they go.
+    /// Begins a rewrite and returns what to do with older files. A key change deletes them.
     fn replacing(&mut self) -> Older {
         let older = std::mem::replace(&mut self.older, Older::Stay);
         if self.rekeying != Rekeying::Wanted {
@@ -158,13 +156,13 @@ impl<R: Serialize> Disk<R> {
         Older::Go
     }
 
-    /// What waits is of no interest any more; the log will be erased.
+    /// Discards the queued records and any scheduled rewrite.
     pub(crate) fn forget(&mut self) {
         self.queue.clear();
         self.is_to_replace = false;
     }
 
-    /// The write that empties the log, whatever is under way.
+    /// Returns a write that empties the log, even if another write is in flight.
     pub(crate) fn erase(&mut self, number: u64) -> Write {
         self.queue.clear();
         self.is_to_replace = false;
@@ -173,7 +171,7 @@ impl<R: Serialize> Disk<R> {
         self.journal.erase()
     }
 
-    /// Returns whether the write under way is durable now.
+    /// Handles the acknowledgement `number`. Returns true if it completes the write in flight.
     pub(crate) fn stored(&mut self, number: u64) -> bool {
         let is_done = self.under_way.is_some_and(|waits| waits <= number);
         if is_done {
@@ -187,7 +185,7 @@ impl<R: Serialize> Disk<R> {
     }
 }
 
-/// Writing to memory cannot fail for types of known length.
+/// Encodes `records`. Writing to memory cannot fail for types of known length.
 pub(crate) fn encode<T: Serialize + ?Sized>(records: &T) -> Vec<u8> {
     postcard::to_allocvec(records).unwrap_or_default()
 }

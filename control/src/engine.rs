@@ -1,9 +1,8 @@
-//! The spine: leads inputs to the organs and their results out as effects;
-//! owns the timers. No policy of its own.
+//! The engine: dispatches inputs to the subsystems, collects their output as effects, and owns the
+//! timers. It has no policy of its own, and the caller performs all I/O.
 //!
-//! **Invariant:** an answer leaves only after what it depends on is durable,
-//! and a step only after the record that it must not outlive. It does not know
-//! where bytes go, how steps are done or who asks.
+//! Invariant: a response is released only after the state that it depends on is durable, and a step
+//! only after the record that it must not outlive.
 
 mod agree;
 mod behind;
@@ -55,61 +54,57 @@ use members::Leaving;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use work::Waiting;
 
-/// The node's log is compacted when it is larger, and several times what it is
-/// worth. In bytes.
+/// The node log is compacted once it exceeds this many bytes and is several times its compacted
+/// size.
 const NODE_LOG_FLOOR: u64 = 256 << 10;
 
-/// What the engine is told once.
+/// The engine's startup configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// From the operating system's source, fresh at every start: ids and
-    /// tokens come from it.
+    /// Seed for IDs and tokens. Must come from the operating system's RNG at every start.
     pub seed: [u8; 32],
-    /// `ip:port`: where others reach this node unless an init names an
-    /// address.
+    /// The `ip:port` at which other nodes reach this one, unless `swarm init` specifies an address.
     pub listen_addr: String,
-    /// Which cluster this node's certificate is of; `None`: of none.
+    /// The membership in this node's certificate. `None` if the node is not in a cluster.
     pub member: Option<Member>,
-    /// What the consensus log is sealed with; `None`: nobody has given the
-    /// unlock key yet (see [`Engine::unlock`]).
+    /// The encryption keys of the Raft log. `None` until the unlock key is supplied (see
+    /// [`Engine::unlock`]).
     pub log_keys: Option<LogKeys>,
 }
 
-/// What a node's certificate says, and how it begins to talk.
+/// The identity in a node's certificate, and the addresses that it needs to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub role: NodeRole,
-    /// Where others reach this node.
+    /// The address at which other nodes reach this one.
     pub addr: std::net::SocketAddr,
-    /// Whom to ask first: what the join was told, or nobody.
+    /// The managers to contact first, from the join response. May be empty.
     pub managers: Vec<Contact>,
 }
 
-/// What survived, to start from.
+/// The state recovered at startup.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The whole file of [`Log::Consensus`], trailing zeros and all; empty
-    /// when there is none.
+    /// The contents of [`Log::Consensus`], including trailing zeros. Empty if the file is missing.
     pub consensus: Vec<u8>,
-    /// The same of [`Log::Node`].
+    /// The contents of [`Log::Node`], in the same form.
     pub node: Vec<u8>,
-    /// What the executor found of tasks and standalone containers: `Prepared`
-    /// for what never started, `Preparing` where part of that is gone, `Started`
-    /// for what runs, `Exited` for what ended meanwhile, `Lost` for what went
-    /// down with the machine. A task that it does not name has no container and
-    /// is prepared again.
+    /// The task and standalone containers that the executor found: `Prepared` if never started,
+    /// `Preparing` if part of the preparation is gone, `Started` if running, `Exited` if it ended
+    /// while the agent was down, and `Lost` if it went down with the host. An unlisted task has no
+    /// container and is prepared again.
     pub found: Vec<Observation>,
-    /// The network leads on as the last agent was told; false after a boot.
+    /// The previous agent's routes and NAT rules are still in the kernel. False after a reboot.
     pub leads_on: bool,
 }
 
-/// Names a request for its answer; the caller's own count.
+/// A caller-chosen number that matches a response to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What happened.
+/// An input event for the engine.
 #[derive(Clone, Debug)]
 pub enum Input {
     Request {
@@ -117,36 +112,33 @@ pub enum Input {
         request: Request,
     },
     Observed(Observation),
-    /// Every write of the effects that carried this number, and of all before,
-    /// is durable.
+    /// All writes of the effects with this number, and of earlier effects, are durable.
     Stored(u64),
-    /// `wake_at` has come; harmless at any other time.
+    /// The time in `wake_at` was reached. Harmless at any other time.
     Wake,
-    /// What this node is; at start and when it changes.
+    /// This node's description. Sent at startup and on every change.
     Describe(NodeDescription),
-    /// This node was taken into a cluster; its certificate is durable.
+    /// This node has joined a cluster, and its certificate is durable.
     Joined(Box<Member>),
-    /// It has another certificate now: what it may be.
+    /// This node has a new certificate with this role.
     Certified(NodeRole),
-    /// The consensus log is to be sealed with that, all of it: the key is
-    /// durable.
+    /// Re-encrypt the entire Raft log with this key, which is already durable.
     Rekey(LogKey),
-    /// Others reach this node here from now on.
+    /// This node's advertised address has changed.
     Moved(std::net::SocketAddr),
-    /// The managers say that this node is not in the cluster any more.
+    /// The managers report that this node was removed from the cluster.
     Removed,
-    /// The agent will end soon, and comes back or not: a leader hands over. Go
-    /// on calling; a second or so is enough.
+    /// The agent is about to exit, so a leader transfers leadership. Keep stepping the engine for
+    /// about a second.
     Stopping,
-    /// It comes back soon, and what runs here runs on: the others are told, and
-    /// wait for it. Before `Stopping`.
+    /// The agent will restart soon and its containers keep running. Other nodes are notified and
+    /// wait for it. Send this before `Stopping`.
     BackSoon,
-    /// How this node is doing; at start and when it changes.
+    /// This node's condition. Sent at startup and on every change.
     Condition(Condition),
-    /// What this node's containers without a service are called; at start and
-    /// when it changes.
+    /// The names of this node's standalone containers. Sent at startup and on every change.
     Named(Vec<ContainerNames>),
-    /// Another node, or its absence.
+    /// A transport event, such as a message or a disconnect.
     Heard(Heard),
 }
 
@@ -157,63 +149,61 @@ pub struct Send {
     pub message: Message,
 }
 
-/// A datagram for another node; it may get lost.
+/// A datagram for another node. Delivery is not guaranteed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
     pub to: Contact,
     pub bytes: Vec<u8>,
 }
 
-/// Whom this node may talk to; replaces what was given before.
+/// Which peers this node trusts. Replaces the previous value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
-    /// Certificates of the cluster's authorities, PEM. Empty: as before.
+    /// The cluster's CA certificates, in PEM. Empty means unchanged.
     pub ca_certs_pem: Vec<String>,
-    /// Cut off at once, whatever their certificates say.
+    /// Removed nodes. They are disconnected at once, even if their certificates are valid.
     pub removed: BTreeSet<NodeId>,
-    /// What this node's certificate is to say; the edge gets another when it
-    /// says something else, and answers with `Certified`.
+    /// The role that this node's certificate should have. If it differs, the agent obtains a new
+    /// certificate and sends `Certified`.
     pub role: NodeRole,
-    /// To show beside that, PEM: who knows a retiring authority only believes
-    /// the one of now by them. As before when `ca_certs_pem` is empty.
+    /// Cross-signed CA certificates to present with this node's own, in PEM. They let peers that
+    /// trust only a retiring CA verify the current one. Unchanged if `ca_certs_pem` is empty.
     pub ca_crosses_pem: Vec<String>,
 }
 
-/// What shall be done, in this order: routes, steps, writes, then the rest.
-/// Writes are done in order; `Stored(stored)` follows when all are durable.
+/// Work for the caller, in this order: routes, steps, writes, then the rest. Perform the writes in
+/// order and send `Stored(stored)` once all are durable.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Effects {
     pub routes: Option<Routes>,
     pub steps: Vec<Step>,
     pub writes: Vec<Write>,
-    /// The number to give back in `Stored`; meaningful when there are writes.
+    /// The number to pass to `Stored`. Meaningful only if there are writes.
     pub stored: u64,
     pub answers: Vec<(Ticket, Result<Answer, Refusal>)>,
     pub events: Vec<Event>,
     pub sends: Vec<Send>,
     pub datagrams: Vec<Datagram>,
     pub trust: Option<Trust>,
-    /// How this node's secrets are to lie on its disk, when that may be
-    /// something else. What carries a lower version than what was obeyed
-    /// already is old.
+    /// How this node's secrets must be protected on disk, if that may have changed. Ignore a value
+    /// whose version is lower than the one already applied.
     pub lock: Option<Lock>,
-    /// No record under any other key is left.
+    /// Re-encryption has finished: no record uses any other key.
     pub rekeyed: Option<LogKey>,
-    /// When to send `Wake` at the latest; replaces the one before. `None`:
-    /// nothing is due.
+    /// The deadline for the next `Wake`. Replaces the previous one. `None` if nothing is due.
     pub wake_at: Option<Millis>,
 }
 
-/// What a node is whose certificate still says that it is a member.
+/// Why a node is excluded from its cluster although it still has a member certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcast {
-    /// The board there has this node's key, and had it first.
+    /// The node at this address has the same key and had it first.
     Double(std::net::SocketAddr),
-    /// It was removed from the cluster.
+    /// This node was removed from the cluster.
     Removed,
 }
 
-/// A node's decisions.
+/// The control plane of one node, as a state machine without I/O.
 pub struct Engine {
     /// The time of the last step.
     now: Millis,
@@ -223,47 +213,47 @@ pub struct Engine {
     condition: Condition,
     names: Vec<ContainerNames>,
     state: State,
-    /// This node, while it is in a cluster.
+    /// This node's ID, while it is in a cluster.
     node: Option<NodeId>,
-    /// What its certificate says.
+    /// The membership in this node's certificate.
     member: Option<Member>,
-    /// What it was last told of the cluster.
+    /// The latest cluster information from a leader.
     bulletin: Option<Box<Bulletin>>,
     /// Decoded from the bulletin; `None`: workers have full access.
     restrictions: Option<Restrictions>,
-    /// Since when only managers that this node does not know have spoken to it.
+    /// Since when this node has received messages only from managers that it does not know.
     orphaned_since: Option<Millis>,
-    /// By a leader, since the start.
+    /// A leader has sent this node an update since startup.
     is_told: bool,
     led: Led,
-    /// When a leader was heard last, or this node began to listen.
+    /// When a leader's message last arrived, or when this node started listening.
     led_at: Millis,
-    /// The newest version of the managers' log that it reads.
+    /// The newest Raft log format version that this node can read.
     reads: u16,
-    /// Which version it would have to read to have a part as a manager.
+    /// The log format version that this node lacks and needs in order to act as a manager.
     behind: Option<u16>,
-    /// What was wrong with the managers' log at the start.
+    /// The damage found in the Raft log at startup.
     damage: Option<String>,
-    /// The agent ends soon: others are to lead.
+    /// The agent is about to exit, so another manager should be leader.
     is_stopping: bool,
-    /// And comes back.
+    /// The agent will restart soon after it exits.
     is_back_soon: bool,
-    /// It leaves as soon as it is not missed.
+    /// A pending leave, which completes once the cluster no longer needs this node.
     leaving: Option<Leaving>,
     reporter: Reporter,
     reach: Reach,
     outages: Outages,
     keys: Option<KeySource>,
     gossip: Option<Gossip>,
-    /// What this node says of itself may be something else.
+    /// This node's gossip record may be out of date.
     is_record_stale: bool,
-    /// Why this node has no business in its cluster; it does nothing for it
-    /// then, and says nothing to anybody.
+    /// Why this node is excluded from its cluster. An excluded node does no cluster work and sends
+    /// no messages.
     outcast: Option<Outcast>,
-    /// Since when managers take this board for a copy of another one, and none
-    /// says anything else to it.
+    /// Since when managers have rejected this node as a duplicate without sending it any other
+    /// message.
     doubted_since: Option<Millis>,
-    /// Answers to other nodes, for the next effects.
+    /// Responses to other nodes, queued for the next effects.
     replies: Vec<Send>,
     refusals: Vec<(Ticket, Result<Answer, Refusal>)>,
     trusted: Option<Trust>,
@@ -273,30 +263,30 @@ pub struct Engine {
     seen: BTreeMap<AssignmentId, Seen>,
 
     consensus_disk: Disk<Record>,
-    /// The consensus log of a manager that is locked, as it was found.
+    /// The still encrypted Raft log of a locked manager.
     locked: Option<Vec<u8>>,
-    /// The edge was told.
+    /// The lock setting last emitted in `Effects::lock`.
     lock_told: Option<Lock>,
     node_disk: Disk<NodeRecord>,
     /// Number of the last effects with writes.
     writes: u64,
     waiting: Waiting,
-    /// The cluster is left: its log goes once the node's log says so, for
-    /// else a crash in between would have the node run on what it was told.
+    /// Pending leave requests. The Raft log is erased only after the node log has recorded the
+    /// leave. Otherwise a crash in between would leave the node running its old assignments.
     erasing: Option<Vec<Ticket>>,
-    /// Answers that wait for `Stored`.
+    /// Responses that wait for `Stored`.
     answers: VecDeque<(u64, Ticket, Answer)>,
     routing: Routing,
-    /// The networks that they are of.
+    /// The networks that the routes cover.
     near: BTreeSet<NetworkId>,
-    /// What nodes say that may be something else now.
+    /// Nodes whose routing information may have changed.
     stale_routes: Touched,
     routes_rest_until: Millis,
 }
 
 impl Engine {
-    /// Takes in one input and says what to do about it. `now` never goes
-    /// back; `wall` may.
+    /// Processes one input and returns its effects. `now` must be monotonic, but `wall` may go
+    /// backwards.
     pub fn step(&mut self, now: Millis, wall: WallTime, input: Input) -> Effects {
         let at = Moment { now, wall };
         let mut effects = Effects::default();
@@ -342,14 +332,14 @@ impl Engine {
         effects
     }
 
-    /// Until when fenced tasks may run here, where there are any; `None` also
-    /// until a leader has answered. Outside of the engine somebody is to stop
-    /// them then: it may be gone.
+    /// Returns when the lease of this node's fenced tasks expires. `None` if there are none or no
+    /// leader has responded yet. The caller must enforce the deadline outside the engine, which may
+    /// no longer be running by then.
     pub fn lease(&self) -> Option<Millis> {
         self.worker.lease()
     }
 
-    /// What a reader may see now.
+    /// Returns a read-only view of the current state.
     pub fn view(&self) -> View<'_> {
         static NONE: BTreeMap<ServiceId, Unplaced> = BTreeMap::new();
         let manager = self.manager.as_ref();
@@ -376,17 +366,17 @@ impl Engine {
         }
     }
 
-    /// The cluster is made, or this node was taken into it.
+    /// Returns true if this node has created or joined a cluster.
     fn is_in_cluster(&self) -> bool {
         self.state.cluster().is_some() || self.member.is_some()
     }
 
-    /// Who leads, as far as this node knows.
+    /// Returns the leader, as far as this node knows.
     fn leader(&self) -> Option<&NodeId> {
         match &self.manager {
             Some(manager) if manager.lead.is_some() => self.node.as_ref(),
-            // A manager that hears of no leader knows that there is none, and of
-            // the next one before that tells it anything.
+            // A manager uses its Raft state, which shows a lost or new leader before any update
+            // from that leader arrives.
             Some(manager) => {
                 let own = manager.quorum.raft_id();
                 let raft_id = manager.quorum.leader().filter(|id| *id != own)?;
@@ -451,7 +441,7 @@ impl Engine {
         }
     }
 
-    /// Lets every organ go on until none has anything more to say.
+    /// Runs all subsystems until none makes progress, then collects their effects.
     fn settle(&mut self, at: Moment, effects: &mut Effects) {
         if self.lead().and_then(lead::Lead::directory_due).is_some() {
             self.concern(at, &crate::assign::Concerned::default());
@@ -480,7 +470,7 @@ impl Engine {
         effects.wake_at = self.due().into_iter().chain(self.plan_due(at.now)).min();
     }
 
-    /// When something comes due.
+    /// Returns the earliest timer deadline.
     fn due(&self) -> Option<Millis> {
         let manager = self.manager.as_ref();
         let manager = manager.and_then(|manager| manager.due(self.is_stopping));
@@ -501,8 +491,8 @@ impl Engine {
         all.into_iter().flatten().min()
     }
 
-    /// Fenced tasks run on a lease: the leader is asked in time, and one that
-    /// leads gives itself its own.
+    /// Renews the lease of fenced tasks when due. A leader with a quorum grants its own lease, and
+    /// any other node requests it from the leader.
     fn renew(&mut self, at: Moment) {
         if !self.worker.renews(at.now) {
             return;

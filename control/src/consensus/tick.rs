@@ -1,14 +1,14 @@
-//! Time, counted in ticks of a tenth of a second.
+//! Raft timers, counted in ticks of 100 ms.
 //!
-//! **Invariant:** a tick that [`Consensus::quiet_ticks`] has foretold does
-//! nothing but count, so that nobody need wake up for it.
+//! Invariant: a tick that [`Consensus::quiet_ticks`] predicted only advances counters, so the
+//! caller need not wake up for it.
 
 use super::*;
 
 impl Consensus {
-    /// A tick of elections and heartbeats has passed, a tenth of a second.
-    /// `timeout_ticks` is random, of [`ELECTION_TICKS`]: how long to wait for a
-    /// leader from now on. Nothing is needed of a manager that is alone.
+    /// Advances the election and heartbeat timers by one tick (100 ms). `timeout_ticks` is a random
+    /// value from [`ELECTION_TICKS`] and becomes the election timeout if the timer was just reset.
+    /// A single manager needs no ticks.
     pub fn tick(&mut self, timeout_ticks: usize) {
         self.writing_ticks += usize::from(self.wanted > self.stored);
         let needs_nobody = self.is_alone() && self.is_leader();
@@ -36,7 +36,7 @@ impl Consensus {
         if raft.state == StateRole::Leader {
             self.extend_leadership();
         } else if is_due && (self.extend_election() || is_bound) {
-            // A bound member may not win before it has everything, durably.
+            // Do not campaign before the log has reached the vote floor and is durable.
             return;
         }
         self.raw.tick();
@@ -53,8 +53,8 @@ impl Consensus {
         }
     }
 
-    /// How many of the next ticks only count. They may be given all at once,
-    /// but before anything that happens after them.
+    /// Returns how many of the next ticks only advance counters. The caller may deliver them in a
+    /// batch, but before any later input.
     pub fn quiet_ticks(&self) -> usize {
         let is_counting = self.greeter.is_in_doubt()
             || self.floor.is_some()
@@ -71,7 +71,7 @@ impl Consensus {
                 let pulse = raft.heartbeat_timeout() - raft.heartbeat_elapsed();
                 pulse.min(raft.election_timeout().saturating_sub(passed))
             }
-            // The first tick says how long it is going to wait.
+            // The next tick picks the election timeout, so assume the minimum.
             _ if passed == 0 => *ELECTION_TICKS.start(),
             _ => raft.randomized_election_timeout().saturating_sub(passed),
         };

@@ -15,13 +15,13 @@ use std::collections::BTreeSet;
 
 /// The length of a tick, in ms.
 pub(crate) const TICK_MS: u64 = 100;
-/// A silence of two heartbeats is a stall, in ms.
+/// A gap of more than two heartbeats counts as a stall, in ms.
 const STALL_MS_MIN: u64 = 2 * HEARTBEAT_TICKS as u64 * TICK_MS;
-/// A timeout is extended by this multiple of the longest recent stall, ...
+/// A timeout is extended by this multiple of the longest recent stall.
 const STALL_FACTOR: u64 = 2;
-/// ... and by this at most, in ms.
+/// Maximum extension of a timeout, in ms.
 const EXTENSION_MS_MAX: u64 = 6_000;
-/// Reads that are remembered. Those of a lost leadership are never confirmed.
+/// Maximum size of `own_reads`. Reads pending when leadership is lost are never confirmed.
 const OWN_READS_MAX: usize = 64;
 /// A quorum read renews the lease if it is confirmed within this time, in ms.
 const READ_MS_MAX: u64 = *ELECTION_TICKS.start() as u64 * TICK_MS;
@@ -36,16 +36,16 @@ struct Link {
 
 #[derive(Debug, Default)]
 pub(super) struct Timeouts {
-    /// Counted in ticks.
+    /// A clock that advances only with ticks.
     now: Millis,
     links: BTreeMap<u64, Link>,
     /// How long the current timeout has been extended, in ms.
     waited_ms: u64,
     /// This leader has missed a quorum check and has not been confirmed since.
     pub(super) is_unconfirmed: bool,
-    /// The read that is to confirm it, and when it was sent.
+    /// The quorum read that would confirm this leader, and when it was sent.
     read: Option<(u64, Millis)>,
-    /// The latest of those reads, which no caller asked for.
+    /// The most recent reads that this module started itself.
     own_reads: BTreeSet<u64>,
 }
 
@@ -89,8 +89,8 @@ impl Timeouts {
 }
 
 impl Consensus {
-    /// Returns whether this member leads and a quorum has answered it recently.
-    /// Only then may it renew the leases of fenced tasks, or plan.
+    /// Returns whether this member is the leader and a quorum has responded recently. Only then may
+    /// it renew the leases of fenced tasks, or plan.
     pub(crate) fn has_lease(&self) -> bool {
         self.is_leader() && !self.timeouts.is_unconfirmed
     }
@@ -122,7 +122,7 @@ impl Consensus {
         let raft = &mut self.raw.raft;
         let extends = raft.state == StateRole::Follower && self.timeouts.extend(&[raft.leader_id]);
         if extends {
-            // The library refuses votes until this has passed.
+            // `raft` refuses to vote until the election timeout has elapsed.
             raft.election_elapsed = raft.election_elapsed.max(raft.election_timeout());
         }
         extends

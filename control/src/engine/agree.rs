@@ -1,8 +1,7 @@
-//! The spine's part in the agreement: what the consensus library wants done,
-//! entries applied, and one proposal at a time.
+//! Drives Raft from the engine: processes readies, applies committed entries, and makes one
+//! proposal at a time.
 //!
-//! **Invariant:** the tables change by agreed entries, in their order, and by
-//! nothing else.
+//! Invariant: the cluster state changes only through committed entries, in log order.
 
 use super::manager::Reply;
 use super::*;
@@ -14,15 +13,14 @@ use crate::events::event;
 use crate::state::Change;
 use crate::wire::ManagerEntry;
 
-/// When something is planned again that could not be proposed, in milliseconds.
+/// Delay before planning again after a failed proposal, in milliseconds.
 const AGAIN_MS: u64 = 1_000;
 
-/// What is proposed: when, for people to read, and what.
+/// The payload of a Raft entry: a wall-clock time for display, and the changes.
 pub(super) type Proposal = (WallTime, Vec<Change>);
 
 impl Engine {
-    /// Goes on with consensus, requests and planning. Returns whether the
-    /// worker may have something to do.
+    /// Advances Raft, pending requests and planning. Returns true if the worker may have new work.
     pub(super) fn manage(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let mut has_news = false;
         let touched = self.reach.take_touched();
@@ -47,14 +45,14 @@ impl Engine {
             && manager.first.is_none()
             && manager.proposal.is_none();
         if is_stillborn {
-            // It went down while it made the cluster, and told nobody.
+            // The node crashed while creating the cluster, before it reported success.
             self.leave(at, None, effects);
             return true;
         }
         has_news
     }
 
-    /// Tells of nodes that are gone or back, and of another leader.
+    /// Emits events for nodes that went down or came back, and for leader changes.
     fn look(&mut self, at: Moment, effects: &mut Effects) {
         let leader = self.manager.as_ref().and_then(|_| self.leader()).cloned();
         let Some(manager) = &mut self.manager else {
@@ -66,7 +64,7 @@ impl Engine {
         effects.events.extend(news);
     }
 
-    /// One thing after the other, until nothing more can be done now.
+    /// Performs the next piece of manager work. Returns false if nothing can be done now.
     fn advance(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
@@ -138,7 +136,7 @@ impl Engine {
             self.apply(committed, &mut concerned, effects);
         }
         if self.behind.is_some() {
-            // What it would promise, it cannot keep.
+            // Send nothing: this node cannot honor the acknowledgements in these messages.
             return;
         }
         if let Some(manager) = &mut self.manager {
@@ -158,21 +156,21 @@ impl Engine {
         self.concern(at, &concerned);
     }
 
-    /// The leader's tables replace this node's, which are too old to follow.
+    /// Replaces this node's outdated cluster state with the leader's snapshot.
     fn restore(&mut self, tables: &[u8]) {
         match behind::read_tables(tables, self.reads) {
             Ok(state) => self.state = state,
             Err(needs) => return self.fall_behind(needs),
         }
         self.stale_routes.all = true;
-        // Some of what was proposed here may be in there, and some not.
+        // The snapshot may contain only some of this node's proposals.
         if let Some(manager) = &mut self.manager {
             manager.replan();
         }
     }
 
-    /// Gives consensus the tenths of a second that have passed: before
-    /// anything else of a step, for that came after them.
+    /// Delivers the elapsed 100 ms ticks to Raft. Must run first in a step, because the ticks
+    /// precede the input.
     pub(super) fn tick(&mut self, now: Millis) {
         let Some(manager) = &mut self.manager else {
             return;
@@ -187,8 +185,8 @@ impl Engine {
         }
         let owed = now.since(due) / TICK_MS + 1;
         let most = manager.ticks_asleep(self.is_stopping) + 1;
-        // One that is later than it was to be stood still: others were not
-        // heard, and time that was lost is nobody's fault.
+        // A much later wake-up than scheduled means that this process was stalled and received
+        // nothing. Count one tick, so that the lost time is not held against the peers.
         let ticks = if owed > most + 1 { 1 } else { owed.min(most) };
         for _ in 0..ticks {
             let timeouts = ELECTION_TICKS.end() - ELECTION_TICKS.start() + 1;
@@ -196,7 +194,7 @@ impl Engine {
             manager.quorum.tick(timeout);
         }
         manager.is_membership_stale = true;
-        // Its card is full, or broken.
+        // This leader's disk may be full or broken.
         let is_held_up = manager.quorum.is_held_up();
         let next = due.plus(ticks * TICK_MS);
         manager.tick_due = Some(next.max(now.plus(TICK_MS / 2)));
@@ -205,7 +203,7 @@ impl Engine {
         }
     }
 
-    /// Another manager says something about the agreement.
+    /// Handles a Raft message from another manager.
     pub(super) fn take_consensus(&mut self, from: &NodeId, bytes: &[u8]) {
         let Some(raft_id) = self.raft_id_of(from) else {
             return;
@@ -218,7 +216,7 @@ impl Engine {
         }
     }
 
-    /// The node that has this number among the managers.
+    /// Returns the manager with this Raft ID.
     fn member_named(&self, raft_id: u64) -> Option<NodeId> {
         let known = self.known_managers();
         let mut named = known.iter().filter(|known| known.raft_id == raft_id);
@@ -231,7 +229,8 @@ impl Engine {
         of.next().map(|known| known.raft_id)
     }
 
-    /// As the tables say and as the leader said, the later of both first.
+    /// Returns the managers from the cluster state and from the leader's bulletin, the newer source
+    /// first.
     fn known_managers(&self) -> Vec<ManagerEntry> {
         let tables: Vec<ManagerEntry> = managers(&self.state).collect();
         let Some(told) = &self.bulletin else {
@@ -328,7 +327,7 @@ impl Engine {
         match manager.quorum.propose(entry) {
             Ok(number) => manager.proposal = Some((number, reply)),
             Err(e) => {
-                // Planned again at once it would be refused at once, for ever.
+                // Delay planning. An immediate retry would fail again, in a busy loop.
                 manager.plan_at(at.now.plus(AGAIN_MS));
                 let message = format!("the change could not be proposed: {e}");
                 match reply {

@@ -1,27 +1,24 @@
-//! The spine's part in versions of the managers' log: who makes what others
-//! cannot read, and what becomes of a manager that cannot.
+//! Handles Raft log format versions when managers run different builds.
 //!
-//! A leader proposes what needs a later version once every manager has said in
-//! its gossip that it reads it; after that nobody is asked again. A manager that
-//! meets such an entry all the same (another binary was put back, or it was
-//! away) stops there: it has no part in the agreement any more, keeps its log
-//! for a binary that reads it, says so, and runs what the leader tells it, as a
-//! worker does.
+//! The leader proposes an entry of a newer version only once every manager has announced through
+//! gossip that it can read that version. The check is not repeated afterwards. A manager may still
+//! meet an unreadable entry, after a downgrade or an absence. It then stops participating in Raft,
+//! keeps its log for a binary that can read it, reports the problem, and runs its assignments like
+//! a worker.
 //!
-//! **Invariant:** entries are carried out whole and without gaps, or not at
-//! all; and nothing is written to a log that was not read, unless the cluster
-//! is left.
+//! Invariant: entries are applied atomically and without gaps. A log that could not be read is
+//! never written, unless the node leaves the cluster.
 
 use super::agree::Proposal;
 use super::*;
 use crate::refusal::upgrade;
 use crate::state;
 
-/// Reads an entry of the log.
+/// Decodes a log entry. `reads` is the newest version that this node supports.
 ///
 /// # Errors
-/// The version that it takes. An entry that says that it can be read, and
-/// cannot, takes a later one than any that is known here.
+/// Returns the required version. An entry that claims a supported version but fails to decode is
+/// treated as requiring `reads + 1`.
 pub(super) fn read(data: &[u8], reads: u16) -> Result<Proposal, u16> {
     let (needs, bytes) = state::open(data);
     match needs <= reads {
@@ -30,7 +27,7 @@ pub(super) fn read(data: &[u8], reads: u16) -> Result<Proposal, u16> {
     }
 }
 
-/// The same of the tables.
+/// Decodes a snapshot of the cluster state, with the same errors as `read`.
 pub(super) fn read_tables(bytes: &[u8], reads: u16) -> Result<State, u16> {
     let (needs, _) = state::open(bytes);
     match needs <= reads {
@@ -40,7 +37,7 @@ pub(super) fn read_tables(bytes: &[u8], reads: u16) -> Result<State, u16> {
 }
 
 impl Engine {
-    /// This manager cannot read what was agreed upon.
+    /// Stops acting as a manager because committed data requires format version `needs`.
     pub(super) fn fall_behind(&mut self, needs: u16) {
         log::error!("{}", upgrade(needs));
         self.behind = Some(needs);
@@ -53,8 +50,8 @@ impl Engine {
         self.stale_routes.all = true;
     }
 
-    /// Managers that do not read that version, as far as they said. Whoever
-    /// does not read what the tables need already has no part as it is.
+    /// Returns the names of the managers that have not announced support for `version`. Empty if
+    /// the cluster state already requires it, because such managers have dropped out anyway.
     pub(super) fn who_cannot_read(&self, version: u16) -> Vec<String> {
         if version <= self.state.needs() {
             return Vec::new();

@@ -1,8 +1,8 @@
-//! The spine's part in gossip: who is there, what nodes say of themselves, and
-//! what this one says.
+//! Drives gossip from the engine: node liveness, the records of other nodes, and this node's own
+//! record.
 //!
-//! **Invariant:** while there is gossip, it alone says who is there;
-//! connections only say where. Without keys there is none, and then they do.
+//! Invariant: while gossip runs, it alone determines liveness, and connections only supply
+//! addresses. Without keys there is no gossip, and connections determine liveness.
 
 use super::*;
 use crate::assign::NOWHERE;
@@ -11,22 +11,21 @@ use crate::routes::{NodePlace, Said};
 use crate::state::FIRST;
 use std::net::SocketAddr;
 
-/// For how long managers must refuse a board as a copy, and none say anything
-/// to it, before it believes them, in milliseconds: a connection that a node
-/// left behind when it moved is known to be dead within these.
+/// How long managers must reject this node as a duplicate, with no other message from them, before
+/// it accepts that, in milliseconds. Long enough for a connection from a node's previous address to
+/// be detected as dead.
 const DOUBTED_MS: u64 = 20_000;
 
-/// Gives out this node's keys, once for each cluster that it joins.
+/// Supplies this node's keys. Called once for each cluster that the node joins.
 pub type KeySource = Box<dyn Fn() -> Box<dyn Keys> + std::marker::Send>;
 
 impl Engine {
-    /// Lets this node gossip. To be called before the first step.
+    /// Enables gossip. Must be called before the first step.
     pub fn gossip_with(&mut self, keys: KeySource) {
         self.keys = Some(keys);
     }
 
-    /// Begins to gossip, once there is a cluster and an address to be reached
-    /// at.
+    /// Starts gossip once this node is in a cluster and has an advertised address.
     fn begin_gossip(&mut self, now: Millis) {
         let (Some(keys), Some(me), None) = (&self.keys, self.own_contact(), self.outcast) else {
             return;
@@ -49,7 +48,7 @@ impl Engine {
         }
     }
 
-    /// Where this node says that it is.
+    /// Returns this node's ID and advertised address.
     fn own_contact(&self) -> Option<Contact> {
         let node = self.node.as_ref()?;
         let told = self.member.as_ref().map(|member| member.addr);
@@ -59,8 +58,8 @@ impl Engine {
         (addr.port() != 0).then_some(Contact { node, addr })
     }
 
-    /// Says hello to everyone whom this node knows to be in the cluster, and
-    /// no word to who is not any more.
+    /// Announces this node to all known managers that are not up, and drops removed nodes from
+    /// gossip.
     pub(super) fn greet(&mut self, now: Millis) {
         let Some(gossip) = &mut self.gossip else {
             return;
@@ -86,7 +85,7 @@ impl Engine {
         }
     }
 
-    /// The leader says hello to those of the tables whom it does not hear.
+    /// On the leader, announces this node to the nodes in `rows` that gossip does not report as up.
     pub(super) fn greet_rows(&mut self, now: Millis, rows: &Touched) {
         let Some(gossip) = &mut self.gossip else {
             return;
@@ -102,7 +101,7 @@ impl Engine {
         }
     }
 
-    /// Another address, on another net perhaps.
+    /// Handles a change of this node's address, possibly to another network.
     pub(super) fn moved(&mut self, now: Millis, addr: SocketAddr) {
         if let Some(member) = &mut self.member {
             member.addr = addr;
@@ -116,7 +115,7 @@ impl Engine {
         }
     }
 
-    /// Another node said something, or is not there any more.
+    /// Handles a transport event.
     pub(super) fn heard(&mut self, at: Moment, heard: Heard) {
         match heard {
             Heard::Connected(peer) => self.connected(at.now, peer),
@@ -141,8 +140,8 @@ impl Engine {
         }
     }
 
-    /// Says what is new of this node, and hears what others say. Returns
-    /// whether that changes anything here.
+    /// Publishes changes to this node's record and processes the output of gossip. Returns true if
+    /// anything changed locally.
     pub(super) fn hear(&mut self, at: Moment, effects: &mut Effects) -> bool {
         if self.gossip.is_none() {
             self.begin_gossip(at.now);
@@ -204,12 +203,12 @@ impl Engine {
         if let Some(twin) = out.twin {
             has_news |= self.meet_twin(at, twin);
         }
-        // An outage has left messages for the managers.
+        // An outage queues messages for the managers.
         has_news || has_outages
     }
 
-    /// A manager refuses this board as a copy of another one. It may be wrong
-    /// for a moment, about a node that moves; a copy is refused by them all.
+    /// Handles a manager rejecting this node as a duplicate. A node that changed its address may be
+    /// rejected briefly, but a real duplicate is rejected by all managers.
     fn taken_for_copy(&mut self, at: Moment, by: &Peer, first: SocketAddr) {
         if by.role != NodeRole::Manager || self.node.is_none() || self.outcast.is_some() {
             return;
@@ -221,8 +220,8 @@ impl Engine {
         }
     }
 
-    /// Another board has this node's key. The younger board has no business
-    /// here: it stops what it runs and is silent.
+    /// Handles another node that has this node's key. The newer of the two stops its tasks and
+    /// sends nothing more. Returns true if that is this node.
     fn meet_twin(&mut self, at: Moment, twin: Twin) -> bool {
         if !twin.stands_down {
             log::warn!(
@@ -265,8 +264,8 @@ impl Engine {
                 engine: EngineDescription {
                     engine_version: self.about.engine.engine_version.clone(),
                     labels: self.about.engine.labels.clone(),
-                    // The rest is for the leader, who is told it: here it would
-                    // be a large part of what all keep of all.
+                    // The remaining fields go only to the leader. They would be a large part of the
+                    // record, which every node stores for every node.
                     ..EngineDescription::default()
                 },
                 ..NodeDescription::default()
@@ -289,8 +288,8 @@ impl Engine {
         told.map_or(&[][..], |told| &told.addresses)
     }
 
-    /// What there is to reach on this node, and on the others that are there,
-    /// as they say: of those the containers on `networks`.
+    /// Returns the endpoints of this node and of all other live nodes. For other nodes, only
+    /// containers on `networks` are included.
     pub(super) fn said_everywhere(
         &self,
         networks: &BTreeSet<NetworkId>,
@@ -302,7 +301,7 @@ impl Engine {
         nodes.map(|node| (node.clone(), self.said_by(node, networks)))
     }
 
-    /// The same of one node.
+    /// Returns the endpoints of one node, like `said_everywhere`.
     pub(super) fn said_by(&self, node: &NodeId, networks: &BTreeSet<NetworkId>) -> Said {
         if self.node.as_ref() == Some(node) {
             return self.said_here(node);
@@ -378,8 +377,8 @@ impl Engine {
     }
 }
 
-/// Where a task is reached; as soon as it is known, so that the others find
-/// their way back to it from its first packet on.
+/// Returns a task's addresses as soon as they are assigned, so that other nodes can route replies
+/// to its first packet.
 fn addresses(of: &Assigned, latest: &Attempt) -> Vec<Address> {
     match latest.addresses.is_empty() {
         true => of.addresses.clone(),

@@ -1,24 +1,24 @@
-//! Several members under virtual time from one seed: loss, duplication,
-//! reordering, partitions, slow disks, crashes, old and wiped disks.
+//! Deterministic simulation of a Raft group in virtual time, with message loss, duplication and
+//! reordering, partitions, slow disks, crashes, and restored or wiped disks.
 //!
-//! The checkers run after each step: one leader a term, everybody agrees on
-//! each index, no read is stale; and at the end nothing acknowledged is lost.
+//! After each step it checks that each term has at most one leader, that all members agree on each
+//! index, and that no read is stale. At the end it checks that no acknowledged entry was lost.
 
 use super::super::*;
 use crate::random::Random;
 use std::collections::BTreeSet;
 
-/// Messages take fewer ticks than that; so do writes.
+/// Exclusive upper bound for message and write latency, in ticks.
 const DELAY_TICKS: usize = 3;
 
-/// What the entries make of nothing: (index, value), in order.
+/// The state machine: the applied (index, value) pairs, in order.
 type Table = Vec<(u64, u64)>;
 
 pub(super) struct Member {
     pub(super) consensus: Option<Consensus>,
-    /// What survives a crash.
+    /// The durable records, which survive a crash.
     pub(super) disk: Vec<Record>,
-    /// Not durable: records, the ready they belong to, and when they will be.
+    /// Pending writes: the records, their ready number, and the tick at which they become durable.
     writes: VecDeque<(Vec<Record>, u64, usize)>,
     pub(super) table: Table,
     pub(super) applied: u64,
@@ -27,20 +27,20 @@ pub(super) struct Member {
     reads: BTreeMap<u64, u64>,
 }
 
-/// A cluster.
+/// A simulated cluster.
 pub(super) struct World {
     pub(super) random: Random,
     pub(super) now: usize,
     pub(super) members: BTreeMap<u64, Member>,
-    /// When, from, to, what.
+    /// Messages in flight: (delivery tick, sender, recipient, bytes).
     net: Vec<(usize, u64, u64, Vec<u8>)>,
-    /// Pairs that do not hear each other: from, to.
+    /// Blocked links, as (sender, recipient).
     pub(super) cut: BTreeSet<(u64, u64)>,
-    /// Of a hundred messages.
+    /// Exclusive upper bound for latency, in ticks. `loss` and `twice` are percentages of messages.
     pub(super) delay: usize,
     pub(super) loss: usize,
     pub(super) twice: usize,
-    /// Disks take so many ticks more.
+    /// Extra write latency, in ticks.
     pub(super) writing: usize,
     leaders: BTreeMap<u64, u64>,
     agreed: BTreeMap<u64, u64>,
@@ -82,7 +82,7 @@ impl World {
         world
     }
 
-    /// A cluster of the voters `1..=count` that has settled.
+    /// Returns a stable cluster with the voters `1..=count`.
     pub(super) fn of(seed: u64, count: u64) -> Self {
         let mut world = Self::new(seed);
         for id in 2..=count {
@@ -126,7 +126,7 @@ impl World {
             .unwrap()
     }
 
-    /// Begins a member and has the leader take it in.
+    /// Starts a member and has the leader propose it as a learner.
     pub(super) fn add(&mut self, id: u64) {
         let word = self.random.word();
         let (joined, records) = Consensus::join("n".into(), id, word).unwrap();
@@ -151,7 +151,7 @@ impl World {
         match consensus.progress(id) {
             Some(progress) if progress.is_caught_up() => consensus.promote(id).ok(),
             Some(_) => None,
-            // The lead went over before it was agreed upon.
+            // The leader changed before the learner was committed.
             None => consensus.add_learner(id).ok(),
         };
         false
@@ -171,7 +171,7 @@ impl World {
         is_done(self)
     }
 
-    /// A value for the leader, if there is one.
+    /// Proposes a new value at the leader, if there is one.
     pub(super) fn propose(&mut self) -> Option<u64> {
         let leader = self.leader()?;
         self.propose_at(leader)
@@ -205,7 +205,7 @@ impl World {
     pub(super) fn crash(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
         member.consensus = None;
-        // Of what was under way, the first writes may have made it.
+        // A random prefix of the pending writes reaches the disk.
         let made = self.random.below(member.writes.len() + 1);
         for (records, ..) in member.writes.drain(..).take(made) {
             member.disk.extend(records);
@@ -223,8 +223,7 @@ impl World {
         }
     }
 
-    /// The engine's part for who is stale: everything goes, and it waits to be
-    /// told.
+    /// Handles stale members as the engine does: wipes their disks and lets them rejoin.
     pub(super) fn drop_stale(&mut self) {
         let is_stale = |member: &Member| {
             let consensus = member.consensus.as_ref();
@@ -244,7 +243,7 @@ impl World {
         }
     }
 
-    /// From what is durable.
+    /// Starts a member from its durable records.
     pub(super) fn start(&mut self, id: u64) {
         let word = self.random.word();
         let member = self.members.get_mut(&id).unwrap();
@@ -274,7 +273,7 @@ impl World {
             if let Some(consensus) = &mut self.members.get_mut(id).unwrap().consensus {
                 tick(consensus, timeout);
             }
-            // No two tick at the same instant.
+            // Settle after each member, so that no two tick at the same instant.
             self.settle();
             while self.delay == 1 && self.deliver() {
                 ids.iter().for_each(|id| self.write(*id));
@@ -298,7 +297,7 @@ impl World {
         }
     }
 
-    /// Returns whether there was anything.
+    /// Delivers the messages that are due. Returns true if there were any.
     fn deliver(&mut self) -> bool {
         let now = self.now;
         let mut due = Vec::new();
@@ -329,7 +328,7 @@ impl World {
         was_any
     }
 
-    /// `init --force-new-cluster`.
+    /// Simulates `init --force-new-cluster`.
     pub(super) fn force_alone(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
         let (alone, records) = member.consensus.take().unwrap().force_alone().unwrap();
@@ -397,7 +396,7 @@ impl World {
         }
         if !ready.records.is_empty() {
             let due = self.now + self.writing + self.random.below(self.delay);
-            // In order.
+            // Writes complete in order.
             let due = due.max(member.writes.back().map_or(0, |(.., due)| *due));
             member.writes.push_back((ready.records, ready.number, due));
         }
@@ -417,7 +416,8 @@ impl World {
         }
     }
 
-    /// The log anew, as the engine does it between two writes.
+    /// Compacts the log between two writes, as the engine does. Returns false if the member is down
+    /// or writing.
     pub(super) fn compact(&mut self, id: u64) -> bool {
         let member = self.members.get_mut(&id).unwrap();
         let Some(consensus) = &mut member.consensus else {
@@ -450,12 +450,13 @@ impl World {
         }
     }
 
-    /// Its disk has all that it was given.
+    /// Returns true if the member has no pending writes.
     pub(super) fn has_written(&self, id: u64) -> bool {
         self.members[&id].writes.is_empty()
     }
 
-    /// Everything works again: they come to the same, and it is all there.
+    /// Clears all faults, then asserts that the members converge and that no acknowledged entry is
+    /// lost.
     pub(super) fn heal(&mut self) {
         self.cut.clear();
         (self.loss, self.twice) = (0, 0);
@@ -471,7 +472,7 @@ impl World {
             leader.is_some_and(|id| world.consensus(id).has_caught_up())
         });
         assert!(is_led, "nobody leads");
-        // It may be about to hand over the lead.
+        // The leader may be in a leadership transfer.
         let is_taken = self.run_until(100, |world| world.propose().is_some());
         assert!(is_taken, "the leader refuses");
         let done = self.run_until(200, |world| {
@@ -485,7 +486,7 @@ impl World {
         assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
     }
 
-    /// Every voter and learner has what the leader has.
+    /// Returns true if every voter and learner has the leader's state.
     pub(super) fn is_even(&mut self) -> bool {
         self.is_even_among(true)
     }
@@ -534,7 +535,7 @@ impl Member {
     }
 }
 
-/// The index of the last snapshot in the log.
+/// Returns the index of the last snapshot in the log.
 fn consensus_start(disk: &[Record]) -> u64 {
     let snapshots = disk.iter().filter_map(|record| match record {
         Record::Snapshot { index, .. } => Some(*index),
@@ -543,7 +544,7 @@ fn consensus_start(disk: &[Record]) -> u64 {
     snapshots.max().unwrap_or(0)
 }
 
-/// One that was foretold as quiet must be.
+/// Ticks `consensus` and asserts that a tick that `quiet_ticks` predicted has no effect.
 fn tick(consensus: &mut Consensus, timeout: usize) {
     let how = |of: &Consensus| {
         let raft = &of.raw.raft;
