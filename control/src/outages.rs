@@ -19,14 +19,14 @@ const STEADY_SILENCE_MS: u64 = 4_500;
 /// within [`STALLING_SILENCE_MS`].
 const STALL_FACTOR: u64 = 3;
 const STALLING_SILENCE_MS: RangeInclusive<u64> = 10_000..=30_000;
-/// Time for other nodes to report when they last heard the silent one, in ms.
+/// Time for other nodes to report when they last received a datagram from the silent node, in ms.
 const WITNESS_MS: u64 = 500;
 /// Extra time for a node that sends datagrams again to rejoin gossip, in ms.
 const REJOIN_MS: u64 = 2_000;
 /// A gap in all incoming datagrams after which this node's own link is taken to
 /// have stalled, in ms. A connected node gets one in every probe period.
 const LOCAL_STALL_MS: u64 = 2_000;
-/// Nodes with a history. Gossip can name nodes that do not exist.
+/// Maximum number of nodes with a history. Needed because gossip can name nodes that do not exist.
 const NODES_MAX: usize = 16_384;
 
 /// A node that gossip has declared down.
@@ -55,7 +55,7 @@ pub(crate) struct Return {
 pub(crate) struct Outages {
     current: BTreeMap<NodeId, Outage>,
     stalls: BTreeMap<NodeId, Stalls>,
-    /// Of all links together.
+    /// The stalls of all links combined.
     any_stalls: Stalls,
     received_at: Option<Millis>,
     recovered_at: Option<Millis>,
@@ -119,7 +119,7 @@ impl Outages {
         self.stalls.remove(node);
     }
 
-    /// Returns for how long a node has been silent, at least.
+    /// Returns a lower bound on how long a node has been silent, in ms.
     pub(crate) fn silence_ms(&self, now: Millis, node: &NodeId) -> Option<u64> {
         Some(now.since(self.current.get(node)?.began))
     }
@@ -149,7 +149,8 @@ impl Outages {
 }
 
 impl Outage {
-    /// `is_single`: no other node is silent, so every witness can report.
+    /// Returns when the node loses its tasks. `is_single` means that no other node is silent, so
+    /// every witness can report.
     fn deadline(&self, stall_ms: Option<u64>, heard: Option<Millis>, is_single: bool) -> Millis {
         let (least, most) = STALLING_SILENCE_MS.into_inner();
         let allowed = stall_ms.map_or(STEADY_SILENCE_MS, |longest| {
@@ -187,7 +188,7 @@ mod tests {
         let mut outages = Outages::default();
         outages.begin(Millis(14_000), &"a".into(), 1, DETECTION_MS);
         assert_eq!(deadline(&outages, 14_000, "a", 10_000), Some(15_250));
-        // The second silent node may have been the last to hear the first.
+        // The second silent node may have received the first one's last datagram.
         outages.begin(Millis(14_100), &"b".into(), 1, DETECTION_MS);
         assert_eq!(deadline(&outages, 14_100, "a", 10_000), Some(16_250));
     }
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_of_the_own_link_is_not_held_against_others() {
+    fn a_local_link_stall_is_not_counted_against_other_nodes() {
         let (mut outages, node) = (Outages::default(), NodeId::from("a"));
         assert!(!outages.received(Millis(10_000)));
         outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_heard_but_never_rejoins_still_times_out() {
+    fn a_node_that_sends_datagrams_but_never_rejoins_still_times_out() {
         let mut outages = Outages::default();
         outages.begin(Millis(12_250), &"a".into(), 1, DETECTION_MS);
         assert_eq!(deadline(&outages, 16_000, "a", 16_000), Some(16_500));

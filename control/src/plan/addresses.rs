@@ -1,14 +1,12 @@
-//! Gives services their virtual addresses, and tasks theirs as they get their
-//! node.
+//! Allocates VIPs to services, and IP addresses to tasks when they are scheduled.
 //!
-//! **Invariant:** a task without an address that it needs waits, and says for
-//! which network. What is over keeps its address for as long as others are
-//! free, and is seen to be over before another gets it.
+//! Invariant: a task that cannot get a required address stays pending, and its reason names the
+//! network. An ended task keeps its address while other addresses are free. The address is reused
+//! only after the task is observed to have stopped.
 
 use super::*;
 
-/// Services get what they lack of virtual addresses, and lose those of
-/// networks that they left.
+/// Allocates missing VIPs, and releases those on networks that a service has left.
 pub(super) fn name_services(draft: &mut Draft<'_>) {
     let state = draft.world.state;
     for id in draft.scope.clone() {
@@ -33,10 +31,10 @@ pub(super) fn name_services(draft: &mut Draft<'_>) {
 }
 
 impl Draft<'_> {
-    /// What a new task made as `of` gets.
+    /// Allocates the addresses for a new task with the same revision as `of`.
     ///
     /// # Errors
-    /// Which address is not to be had, and where.
+    /// Returns a message that names the unavailable address and its network.
     pub(super) fn addresses_of(&mut self, of: &Assignment) -> Result<Vec<Address>, String> {
         if let Some(why) = self.unaddressed.get(&of.service) {
             return Err(why.clone());
@@ -51,7 +49,7 @@ impl Draft<'_> {
         })
     }
 
-    /// What is over gives its addresses to those who wait.
+    /// Releases the addresses of ended tasks that could satisfy `wanted`.
     fn release(&mut self, wanted: &Exhausted) {
         if !self.released.insert(wanted.clone()) {
             return;
@@ -68,8 +66,8 @@ impl Draft<'_> {
     }
 }
 
-/// No process of it is left, for all that its node says; a node that says
-/// nothing may run it yet.
+/// Returns true if the task has no process left: it has no node, or its node reported that it
+/// ended. Without a report it may still be running.
 fn is_over(world: World<'_>, of: &Assignment) -> bool {
     let Some(node) = &of.node else {
         return true;

@@ -1,24 +1,24 @@
-//! Says which nodes are to be managers, where the operator asked for it with
-//! the cluster's label `skep.autopilot=N`: so that N of them live.
+//! Promotes and demotes nodes to keep N managers alive. Enabled by the cluster label
+//! `skep.autopilot=N`. This module only sets the desired role.
 //!
-//! **Invariant:** one change at a time, each seen through before the next; the
-//! managers that live are always more than half, before and after; the leader
-//! and nodes labelled `skep.autopilot=false` keep the role that they have. How
-//! a role changes it does not know.
+//! Invariants:
+//! - Only one role change is in progress at a time.
+//! - A majority of managers is alive both before and after each change.
+//! - The leader and nodes labelled `skep.autopilot=false` keep their role.
 
 use super::*;
 
-/// On the cluster: how many managers; on a node, `false`: leave it alone.
+/// On the cluster: the desired number of managers. On a node, `false` exempts it.
 const LABEL: &str = "skep.autopilot";
 
-/// A manager that is down for so long is replaced, in milliseconds: a board
-/// that starts anew is back before.
+/// A manager is replaced after being down for this many milliseconds, which is longer than a
+/// reboot.
 const DEAD_MS: u64 = 120_000;
 
-/// A node must be up for so long to become a manager, in milliseconds.
+/// Minimum uptime for promotion, in milliseconds.
 const STEADY_MS: u64 = 60_000;
 
-/// Between two changes, in milliseconds: the quorum takes the first one in.
+/// Minimum interval between role changes, in milliseconds, so that Raft can apply the previous one.
 const REST_MS: u64 = 10_000;
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
@@ -37,7 +37,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     let is_changing =
         |node: &&Node| (node.spec.role == NodeRole::Manager) != node.raft_id.is_some();
     for node in world.state.nodes_managing().filter(is_changing) {
-        // Who went down before it had a vote is not waited for for ever.
+        // Wait at most `DEAD_MS` for a promoted node that went down before it joined Raft.
         let down = world.reaches.down_since(&node.id);
         let dead_at = down.filter(|_| node.raft_id.is_none());
         match dead_at.map(|since| since.plus(DEAD_MS)) {
@@ -67,13 +67,13 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// The managers.
+/// The managers, grouped by liveness.
 struct Quorum<'a> {
     all: usize,
     up: Vec<&'a Node>,
-    /// Down, and perhaps on the way back.
+    /// Down for less than `DEAD_MS`.
     lost: Vec<&'a Node>,
-    /// Down for good, as far as one can wait.
+    /// Down for at least `DEAD_MS`.
     dead: Vec<&'a Node>,
 }
 
@@ -98,7 +98,8 @@ impl<'a> Quorum<'a> {
         quorum
     }
 
-    /// More than half of the others live when one goes that lives, or not.
+    /// Returns true if a majority is still up after one manager is demoted. `is_up` is that
+    /// manager's state.
     fn stands_without(&self, is_up: bool) -> bool {
         let others = self.all - 1;
         self.up.len() - usize::from(is_up) > others / 2
@@ -112,7 +113,7 @@ fn is_free(node: &Node) -> bool {
         .is_none_or(|value| value != "false")
 }
 
-/// The steadiest node that may become a manager.
+/// Returns the most stable worker that is eligible for promotion.
 fn promote<'a>(draft: &mut Draft<'a>) -> Option<&'a Node> {
     let world = draft.world;
     let workers = world.state.nodes().filter(|node| {
@@ -137,7 +138,7 @@ fn promote<'a>(draft: &mut Draft<'a>) -> Option<&'a Node> {
     best.map(|(_, _, node)| node)
 }
 
-/// A dead manager, or the least steady one when more than enough live.
+/// Returns the manager to demote: a dead one, or the least stable one if more than `wanted` are up.
 fn demote<'a>(world: World<'a>, quorum: &Quorum<'a>, wanted: usize) -> Option<&'a Node> {
     let may_go = |node: &&&Node| is_free(node) && node.id != *world.leader;
     if let Some(dead) = quorum.dead.iter().find(may_go) {

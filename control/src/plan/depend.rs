@@ -1,13 +1,13 @@
-//! Services that wait for others before they start for the first time.
+//! Delays a service's first start until its dependencies are met.
 //!
-//! **Invariant:** once a task of a service has had a node, nothing is waited for
-//! any more: what heals, moves or is updated depends on nobody.
+//! Invariant: once any task of the service has been scheduled, dependencies are ignored. They never
+//! block recovery, moves or updates.
 
 use super::*;
 
-/// What a service waits for, if it is to wait.
+/// Returns a message that names the first unmet dependency, if the service must wait.
 pub(super) fn reason(world: World<'_>, service: &Service) -> Option<String> {
-    // What is in the tables was checked.
+    // Stored labels were validated on submission.
     let dependencies = Dependency::all(&service.spec.labels).ok()?;
     if dependencies.is_empty() || has_started(world.state, service) {
         return None;
@@ -29,7 +29,7 @@ fn has_started(state: &State, service: &Service) -> bool {
     tasks.any(|of| of.node.is_some())
 }
 
-/// A service by its name in the same stack, or by its whole name.
+/// Looks up a service by its name in the same stack, then by its full name.
 fn find<'a>(state: &'a State, service: &Service, name: &str) -> Option<&'a Service> {
     let stack = service.spec.labels.get(crate::model::STACK_LABEL);
     let scoped = stack.and_then(|stack| state.service_named(&format!("{stack}_{name}")));
@@ -45,11 +45,11 @@ fn is_met(world: World<'_>, other: &Service, condition: Condition) -> bool {
     match condition {
         Condition::Started => tasks().any(|of| {
             let state = state_of(of);
-            // What has done its work was there, too.
+            // A completed task also counts as started.
             (of.is_live() && (TaskState::Starting..=TaskState::Running).contains(&state))
                 || has_completed(world, of)
         }),
-        // Who has a health check runs only when it is well.
+        // A task with a health check reaches `Running` only once it is healthy.
         Condition::Healthy => tasks().any(|of| of.is_live() && state_of(of) == TaskState::Running),
         Condition::Completed => {
             let mode = &other.spec.mode;
@@ -67,7 +67,7 @@ fn is_met(world: World<'_>, other: &Service, condition: Condition) -> bool {
     }
 }
 
-/// Also one that is started again whenever it ends.
+/// Returns true if the task has completed, even if its restart policy started it again.
 fn has_completed(world: World<'_>, of: &Assignment) -> bool {
     let ended_well = |seen: &Seen| {
         let mut attempts = seen.attempts.iter();

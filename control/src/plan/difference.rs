@@ -5,18 +5,18 @@ use crate::constraint::Constraint;
 
 pub(super) enum Difference {
     None,
-    /// Tasks may stay where the new constraints are met.
+    /// Only placement changed. Tasks may stay on nodes that meet the new constraints.
     Placement(Vec<Constraint>),
     All,
 }
 
-/// Tells which tasks already are as their service wants them, so that an update leaves
-/// them alone. It remembers each comparison, so use it with one state only.
+/// Determines which tasks already match their service's spec, so that an update skips them.
+/// Comparisons are cached, so use each instance with one state only.
 #[derive(Default)]
 pub struct UpToDate(BTreeMap<(ServiceId, u64), Difference>);
 
 impl UpToDate {
-    /// Whether a task of that revision, on that node, needs no replacement.
+    /// Returns true if a task of `revision` on `node` needs no replacement.
     pub fn holds(
         &mut self,
         state: &State,
@@ -57,7 +57,7 @@ pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Dif
     if hardware(&old) != hardware(new) || is_fenced(&old) != is_fenced(new) {
         return Difference::All;
     }
-    // Other labels of a service are not its tasks'.
+    // Other service labels do not affect tasks.
     old.service_labels.clone_from(&new.service_labels);
     if old == *new {
         return Difference::None;

@@ -1,11 +1,11 @@
-//! Replaces the tasks of a node that is down, without giving them up too early.
+//! Replaces the tasks of a node that is down, without stopping them too early.
 //!
-//! The original stays wanted while its replacement is pending or starting. The
-//! planner shuts it down once the replacement has run. If the node returns first,
-//! the planner removes the replacement instead.
+//! The original keeps its desired state while its replacement is pending or starting. The planner
+//! shuts it down once the replacement has run. If the node returns first, the planner removes the
+//! replacement instead.
 //!
-//! Invariant: no task is stopped for an outage unless another one took its slot.
-//! Fenced tasks are exempt, as they must never overlap with a successor.
+//! Invariant: no task is stopped for an outage unless another one took its slot. Fenced tasks are
+//! exempt, as they must never overlap with a successor.
 
 use super::services::{SlotKey, Slots};
 use super::*;
@@ -51,7 +51,7 @@ pub(super) fn cancel(draft: &mut Draft<'_>, slots: &mut Slots<'_>) {
     }
 }
 
-/// Shuts down the originals that are replaced, or whose slots are given up.
+/// Shuts down originals that have been replaced or whose slots are no longer needed.
 pub(super) fn finish(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
     let world = draft.world;
     for (key, slot) in slots {

@@ -1,27 +1,27 @@
-//! Services that end: so many completions, or one on each node, and each new
-//! run of the service makes all of them anew.
+//! Plans jobs: a fixed number of completions, or one on each node. Each new run recreates all
+//! tasks.
 //!
-//! That a task has completed is written into the log, for its node may be gone
-//! when the next leader asks. A task that has failed for good, as its restart
-//! policy says, keeps its slot: nobody tries it again before the next run.
+//! Completions are written to the log, because the task's node may be unavailable to the next
+//! leader. A task that has exhausted its restart policy keeps its slot and is not retried until the
+//! next run.
 
 use super::services::{SlotKey, Slots, first_desired, global};
 use super::*;
 use crate::calendar::is_scheduled;
 use crate::limits::SwarmRoom;
 
-/// What of this run needs no other task.
+/// The slots and nodes of the current run that need no new task.
 #[derive(Default)]
 struct Run {
     slots: BTreeSet<u64>,
     nodes: BTreeSet<NodeId>,
-    /// Not at their end yet.
+    /// Number of tasks that have not finished.
     active: u64,
 }
 
 pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>) {
     let run = observe(draft, service);
-    // What is to go makes way before the next one starts.
+    // A task that is being stopped must exit before its successor starts.
     for slot in slots.values_mut() {
         let ended = slot.live.extract_if(.., |of| draft.ended.contains(&of.id));
         slot.stopping
@@ -36,13 +36,13 @@ pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'
     }
 }
 
-/// Its timetable has not had it run yet, as it is now.
+/// Returns true for a scheduled job whose current spec has not been triggered yet.
 fn is_idle(service: &Service) -> bool {
     let has_run = service.job.is_none_or(|job| !job.last_execution.is_never());
     !has_run && is_scheduled(&service.spec.labels)
 }
 
-/// Notes what has completed, and ends what belongs to an earlier run.
+/// Records completed tasks and stops the tasks of earlier runs.
 fn observe(draft: &mut Draft<'_>, service: &Service) -> Run {
     let world = draft.world;
     let (mut run, homes) = (Run::default(), homes(world, service));
@@ -74,13 +74,13 @@ fn observe(draft: &mut Draft<'_>, service: &Service) -> Run {
     run
 }
 
-/// What tells the next run where a sticky job's volumes are.
+/// Returns the assignments that record which nodes hold a sticky job's volumes for the next run.
 fn homes<'a>(world: World<'a>, service: &Service) -> BTreeSet<&'a AssignmentId> {
     let homes = is_sticky(&service.spec.labels).then(|| sticky::homes(world, &service.id));
     homes.into_iter().flatten().map(|(_, of)| &of.id).collect()
 }
 
-/// Some task of this run is not at its end, or is still to be made.
+/// Returns true if a task of the current run is unfinished or has yet to be created.
 pub(super) fn is_under_way(world: World<'_>, service: &Service) -> bool {
     let tasks = || world.state.assignments_of(&service.id);
     let is_at_work = |of: &Assignment| {
@@ -93,7 +93,7 @@ pub(super) fn is_under_way(world: World<'_>, service: &Service) -> bool {
     tasks().any(is_at_work) || !is_idle(service) && job.is_some_and(|job| made < job.completions())
 }
 
-/// It is of this run, and at work or done.
+/// Returns true if the assignment belongs to the current run and is live or complete.
 fn holds_slot(service: &Service, of: &Assignment) -> bool {
     of.revision == service.revision && of.desired <= TaskState::Complete
 }
@@ -123,7 +123,7 @@ fn replicated(
     }
 }
 
-/// Lets go of earlier runs; this one's results stay to be read.
+/// Removes the tasks of earlier runs. The current run's results stay available.
 pub(super) fn reap(draft: &mut Draft<'_>, service: &Service) {
     let world = draft.world;
     let homes = homes(world, service);

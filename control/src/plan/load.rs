@@ -1,30 +1,28 @@
-//! What is taken of each node: reservations, ports, generic resources, tasks,
-//! and how often tasks failed there of late.
+//! Per-node accounting for the scheduler: reservations, ports, generic resources, task counts and
+//! recent failures.
 //!
-//! **Invariant:** what a task holds is held until its process is seen to be
-//! gone; how many tasks a node has counts only those that are meant to run, as
-//! with Docker.
+//! Invariant: a task holds its resources until its process is observed to be gone. As in Docker,
+//! task counts include only tasks that should be running.
 
 use super::require::{Miss, Requirement};
 use super::*;
 use crate::limits::{NodeRoom, SwarmRoom};
 use std::rc::Rc;
 
-/// Failures within so many milliseconds count against a node (swarmkit's five
-/// minutes).
+/// Window in which failures count against a node, in milliseconds. Five minutes, as in swarmkit.
 const FAILURES_MS: u64 = 300_000;
 
-/// From so many failures on, a node comes last for that revision (swarmkit's).
+/// Number of failures at which a node is ranked last for a revision, as in swarmkit.
 pub(super) const FAILURES_MAX: u32 = 5;
 
-/// What is left of a generic resource.
+/// The unallocated part of a generic resource.
 #[derive(Debug)]
 enum Stock {
     Count(i64),
     Names(BTreeSet<String>),
 }
 
-/// One node.
+/// The resource usage of one node.
 #[derive(Debug)]
 pub(super) struct Load<'a> {
     pub(super) node: &'a Node,
@@ -41,10 +39,10 @@ pub(super) struct Load<'a> {
     /// Tasks that may have a process, and the weight of their specs.
     held: u64,
     spec_bytes: u64,
-    /// That are meant to run.
+    /// Number of tasks that should be running.
     pub(super) tasks: u64,
     by_service: BTreeMap<usize, u64>,
-    /// Of late, by service and revision.
+    /// Recent failures by service and revision.
     failures: BTreeMap<(usize, u64), u32>,
 }
 
@@ -53,7 +51,7 @@ impl<'a> Load<'a> {
         let resources = &node.description.resources;
         let mut generic: BTreeMap<&str, Stock> = BTreeMap::new();
         for resource in &resources.generic_resources {
-            // A kind is counted or named, whichever comes first.
+            // The first entry of a kind determines whether it is counted or named.
             if let Some(counted) = &resource.discrete_resource_spec {
                 let stock = Stock::Count(counted.value);
                 generic.entry(&counted.kind).or_insert(stock);
@@ -101,7 +99,7 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// The first check that the node fails.
+    /// Returns the first scheduler filter that the node fails.
     fn miss(&self, asks: &Requirement, service: usize) -> Option<Miss> {
         if !self.is_ready() {
             Some(Miss::NotReady)
@@ -127,7 +125,8 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// What is not asked for fits even where more is promised than there is.
+    /// Returns true if the reservations fit. A resource that is not requested fits even if the node
+    /// is overcommitted.
     fn has_room_for(&self, asks: &Requirement) -> bool {
         let fits = |asked: i64, free: i64| asked <= 0 || asked <= free;
         fits(asks.nano_cpus, self.nano_cpus_free)
@@ -138,13 +137,13 @@ impl<'a> Load<'a> {
                 .all(|(kind, asked)| fits(*asked, self.generic_free(kind)))
     }
 
-    /// How much a node is to be avoided: 0 below [`FAILURES_MAX`].
+    /// Returns the ranking penalty: the number of recent failures, or 0 below [`FAILURES_MAX`].
     pub(super) fn aversion(&self, service: usize, revision: u64) -> u32 {
         let failures = self.failures.get(&(service, revision)).copied();
         failures.filter(|count| *count >= FAILURES_MAX).unwrap_or(0)
     }
 
-    /// Chooses of each kind what a task gets: a count, or the first names.
+    /// Selects a task's generic resources: a count, or the first free names of each kind.
     fn choose(&self, requirement: &Requirement) -> Vec<GenericResource> {
         let mut chosen = Vec::new();
         for (kind, asked) in &requirement.generic {
@@ -175,7 +174,7 @@ impl<'a> Load<'a> {
     fn hold(&mut self, requirement: &Requirement, claimed: &[GenericResource]) {
         self.held += 1;
         self.spec_bytes += requirement.spec_bytes;
-        // What a node says that it has may be anything.
+        // Nodes can report arbitrary capacities, so the arithmetic saturates.
         take(&mut self.nano_cpus_free, requirement.nano_cpus);
         take(&mut self.memory_bytes_free, requirement.memory_bytes);
         let ports = requirement.host_ports.iter().cloned();
@@ -237,7 +236,7 @@ fn give_back(free: &mut i64, asked: i64) {
     *free = free.saturating_add(asked);
 }
 
-/// Every node, by what is there and what the draft adds.
+/// The load of every node: the cluster state plus the draft's changes.
 #[derive(Debug)]
 pub(super) struct Loads<'a> {
     state: &'a State,
@@ -245,12 +244,12 @@ pub(super) struct Loads<'a> {
     places: BTreeMap<&'a NodeId, usize>,
     services: BTreeMap<ServiceId, usize>,
     requirements: BTreeMap<(usize, u64), Rc<Requirement>>,
-    /// What the specs of further tasks may weigh together.
+    /// Remaining budget for the specs of scheduled tasks, in bytes.
     placed_bytes_free: u64,
 }
 
 impl<'a> Loads<'a> {
-    /// Measures the nodes as they are in the world.
+    /// Computes the current load of every node.
     pub(super) fn measure(world: World<'a>) -> Self {
         let state = world.state;
         let mut nodes: Vec<Load<'a>> = state.nodes().map(|node| Load::of(world, node)).collect();
@@ -268,8 +267,8 @@ impl<'a> Loads<'a> {
             requirements: BTreeMap::new(),
             placed_bytes_free: SwarmRoom::of(state.nodes_managing()).placed_bytes,
         };
-        // Side by side, in one order: looking each up among a hundred thousand
-        // takes several times as long.
+        // Merge the two sorted maps. With 100,000 assignments, a lookup for each is several times
+        // slower.
         let mut all_seen = world.seen.iter().peekable();
         for assignment in state.assignments() {
             while all_seen.next_if(|(id, _)| **id < assignment.id).is_some() {}
@@ -308,7 +307,7 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// The number that stands for a service here.
+    /// Returns the service's index in these tables, allocating one if needed.
     pub(super) fn service(&mut self, id: &ServiceId) -> usize {
         if let Some(known) = self.services.get(id) {
             return *known;
@@ -325,7 +324,7 @@ impl<'a> Loads<'a> {
         self.place(assignment.node.as_ref()?)
     }
 
-    /// What the tasks of an assignment's revision ask for.
+    /// Returns the cached requirements of an assignment's revision.
     pub(super) fn requirement(&mut self, service: usize, of: &Assignment) -> Rc<Requirement> {
         let state = self.state;
         let known = self.requirements.entry((service, of.revision));
@@ -336,17 +335,17 @@ impl<'a> Loads<'a> {
         requirement.clone()
     }
 
-    /// Why an assignment of that service could not go to a node.
+    /// Returns why a task of `service` does not fit on the node at index `place`.
     pub(super) fn miss(&self, place: usize, service: usize, asks: &Requirement) -> Option<Miss> {
         let is_full = asks.spec_bytes > self.placed_bytes_free;
         let missed = self.nodes[place].miss(asks, service);
         missed.or(is_full.then_some(Miss::ManagersFull))
     }
 
-    /// The place of a node to which one could go once `leaving` are gone.
+    /// Returns the index of `node` if a task would fit there once `leaving` have stopped.
     ///
     /// # Errors
-    /// Why it could not.
+    /// Returns the filter that the node fails.
     pub(super) fn place_instead(
         &mut self,
         node: &NodeId,
@@ -359,7 +358,7 @@ impl<'a> Loads<'a> {
         missed.map_or(Ok(place), Err)
     }
 
-    /// The assignment goes to a node, and gets its generic resources there.
+    /// Assigns the task to a node and reserves its resources, including generic ones.
     pub(super) fn bind(&mut self, place: usize, assignment: &mut Assignment) {
         let service = self.service(&assignment.service);
         let requirement = self.requirement(service, assignment);
@@ -373,7 +372,7 @@ impl<'a> Loads<'a> {
         load.count(service);
     }
 
-    /// It is not meant to run any more; what it holds it holds.
+    /// Removes the task from the task counts. Its resources stay reserved.
     pub(super) fn end(&mut self, assignment: &Assignment) {
         if let Some(place) = self.place_of(assignment) {
             let service = self.service(&assignment.service);
@@ -381,7 +380,7 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// Looks at the loads as they are once `leaving` are gone.
+    /// Calls `look` with the resources of `leaving` temporarily released.
     pub(super) fn without<T>(
         &mut self,
         leaving: &[&Assignment],
@@ -406,21 +405,20 @@ impl<'a> Loads<'a> {
     }
 }
 
-/// Its node tries again and again what fails there.
+/// Returns true if the task has failed repeatedly and its node is still restarting it.
 pub(super) fn keeps_failing(seen: &Seen, now: Millis) -> bool {
     !seen.is_exhausted && failures(seen, now) >= FAILURES_MAX
 }
 
-/// How often a task failed of late. A node keeps only the latest attempts;
-/// when even the oldest of these began and failed of late, those before count,
-/// too.
+/// Returns the number of a task's recent failures. A node keeps only the latest attempts. If even
+/// the oldest of them started and failed recently, the discarded attempts count too.
 pub(super) fn failures(seen: &Seen, now: Millis) -> u32 {
     let is_late = |attempt: &Attempt| {
         let ended = attempt.ended.filter(|at| *at != Millis(0));
         let is_late = ended.is_some_and(|at| now.since(at) < FAILURES_MS);
         attempt.has_failed() && is_late
     };
-    // One that ran for long says nothing of what was before it.
+    // A long-running attempt implies nothing about the attempts before it.
     let is_brief = |attempt: &Attempt| {
         let began = attempt.running_since;
         began.is_none_or(|at| at != Millis(0) && now.since(at) < FAILURES_MS)
@@ -437,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_failed_before_its_node_began_anew_was_long_ago() {
+    fn failures_before_a_node_restart_are_not_recent() {
         let mut attempt = Attempt {
             number: 9,
             ended: Some(Millis(40_000)),
@@ -448,7 +446,7 @@ mod tests {
             attempts: vec![attempt],
             ..Seen::default()
         };
-        // On a board the clock counts from its start, and so it did last time.
+        // The clock counts from boot, so timestamps of the previous boot can look recent.
         let now = Millis(50_000);
         assert_eq!(failures(&seen, now), 9);
         seen.forget_clock();
@@ -456,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn one_failure_after_a_long_run_is_one() {
+    fn a_failure_after_a_long_run_counts_once() {
         let mut attempt = Attempt {
             number: 9,
             running_since: Some(Millis(1_000)),
@@ -464,7 +462,7 @@ mod tests {
             ..Attempt::default()
         };
         attempt.status.state = TaskState::Failed;
-        // All that a node keeps whose history is to be short.
+        // With a short task history, the node keeps only this attempt.
         let mut seen = Seen {
             attempts: vec![attempt],
             ..Seen::default()

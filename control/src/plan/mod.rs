@@ -1,14 +1,14 @@
-//! The leader's pipeline: what is wanted against what is seen becomes changes.
+//! The leader's planner: compares desired with observed state and produces changes.
 //!
 //! ```text
 //! nodes ─► autopilot ─► addresses ─► timetable ─► services (slots, failover, rollout, moves)
 //!       ─► scale ─► rebalance ─► schedule ─► reap
 //! ```
-//! Each stage is a function of the world and of what the stages before it
-//! drafted.
+//! Each stage is a function of the input snapshot and of the earlier stages' draft. The
+//! caller commits the changes.
 //!
-//! **Invariant:** level, not edge: planning a world to which the plan has been
-//! applied yields no changes. It does not know how changes are agreed upon.
+//! Invariant: planning is level-triggered. Once a plan has been applied, planning again
+//! yields no changes.
 
 mod addresses;
 mod autopilot;
@@ -46,17 +46,17 @@ use load::Loads;
 use require::{Miss, Misses, Requirement, explain};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What planning looks at.
+/// The planner's input snapshot.
 #[derive(Clone, Copy)]
 pub struct World<'a> {
     pub state: &'a State,
-    /// With times on this node's clock, whoever saw it.
+    /// Observed task state. All times are on this node's clock, whichever node reported them.
     pub seen: &'a BTreeMap<AssignmentId, Seen>,
-    /// What tasks use, of services that scale by themselves.
+    /// Resource usage of the tasks of autoscaled services.
     pub usage: &'a BTreeMap<AssignmentId, TaskLoad>,
-    /// Which nodes are there.
+    /// Node liveness.
     pub reaches: &'a Reaches,
-    /// What nodes say of themselves that the tables may not say yet.
+    /// Node self-descriptions, which may be newer than the cluster state.
     pub described: &'a BTreeMap<NodeId, NodeDescription>,
     /// This node.
     pub leader: &'a NodeId,
@@ -64,68 +64,67 @@ pub struct World<'a> {
     pub wall: WallTime,
 }
 
-/// What planning comes to.
+/// The result of a planning pass.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub changes: Vec<Change>,
-    /// What has no node, by service; `None`: as before.
+    /// Unscheduled tasks by service. `None` if unchanged.
     pub pending: Option<BTreeMap<ServiceId, Unplaced>>,
-    /// When to plan again, if nothing happens before.
+    /// When to plan again if no event occurs first.
     pub wake_at: Option<Millis>,
 }
 
-/// What the stages have come to so far.
+/// The intermediate state that the stages of one pass share.
 struct Draft<'a> {
     world: World<'a>,
-    /// The services that are looked at.
+    /// The services that this pass examines.
     scope: BTreeSet<&'a ServiceId>,
     plan: Plan,
     random: &'a mut Random,
     allocator: Allocator<'a>,
-    /// Services that lack a virtual address, and why.
+    /// Services that could not get a VIP, with the reason.
     unaddressed: BTreeMap<ServiceId, String>,
-    /// Where what is over gave up its addresses.
+    /// Address shortages for which this pass has already released the addresses of ended tasks.
     released: BTreeSet<Exhausted>,
-    /// Not in the tables yet.
+    /// Assignments created by this pass.
     new: Vec<Assignment>,
-    /// In the tables, and shut down or removed by this plan.
+    /// Stored assignments that this pass shuts down or removes.
     ended: BTreeSet<AssignmentId>,
     /// Slots that get a new assignment.
     renewed: BTreeMap<ServiceId, BTreeSet<u64>>,
-    /// In the tables, and failing too often where they are.
+    /// Stored assignments that keep failing on their node.
     failing: BTreeSet<AssignmentId>,
-    /// In the tables and without a node, by what it is made from.
+    /// Stored assignments without a node, each with its service and revision.
     waiting: Vec<(AssignmentId, (ServiceId, u64))>,
-    /// What is taken of the nodes; measured when somebody asks.
+    /// Node resource usage, computed on first use.
     loads: Option<Loads<'a>>,
-    /// Replacements in the tables that have not come up yet.
+    /// Number of stored replacements that have not started yet.
     in_flight: usize,
     /// Services that may be rebalanced.
     candidates: Vec<rebalance::Candidate<'a>>,
     pending: BTreeMap<ServiceId, Unplaced>,
-    /// Services that something else in the cluster holds up.
+    /// Services that are blocked by something else in the cluster.
     held: BTreeSet<ServiceId>,
-    /// Services that the next pass goes on with.
+    /// Services that the next pass must continue.
     unfinished: BTreeSet<ServiceId>,
-    /// When services are to be looked at again.
+    /// When to replan each service.
     due: BTreeMap<ServiceId, Millis>,
-    /// When a node may get another role.
+    /// When to reconsider node roles.
     nodes_due: Option<Millis>,
-    /// No node gets another role before.
+    /// No role changes before this time.
     roles_rest_until: Millis,
-    /// Which way services go that scale by themselves.
+    /// Autoscaler state of each service.
     trends: BTreeMap<ServiceId, scale::Trend>,
-    /// Services with tasks that are to leave a node and find no other, since
-    /// when.
+    /// Services with tasks that must leave a node but fit nowhere else, and since when.
     nowhere: BTreeMap<ServiceId, Millis>,
-    /// When tasks of an update came up first that have ended since.
+    /// First start time of update tasks that have had an attempt end since.
     first_up: BTreeMap<AssignmentId, Millis>,
-    /// Assignments that were looked at.
+    /// Number of assignments examined, as a measure of the pass's cost.
     looks: u64,
 }
 
-/// Assignments made in one pass at most; the next pass goes on. Keeps one
-/// entry of the log within a few megabytes.
+/// Maximum number of assignments created in one pass. The next pass creates the rest. Keeps a log
+/// entry within a few megabytes.
 const NEW_MAX: usize = 20_000;
 
 impl<'a> World<'a> {
@@ -133,7 +132,7 @@ impl<'a> World<'a> {
         self.seen.get(&assignment.id)
     }
 
-    /// Its process may still be there, or come to be.
+    /// Returns true if the task's process may still be running or may yet start.
     fn is_alive(&self, assignment: &Assignment) -> bool {
         let Some(node) = &assignment.node else {
             return false;
@@ -143,7 +142,7 @@ impl<'a> World<'a> {
         self.state.node(node).is_some() && self.is_alive_on(assignment, reach, seen)
     }
 
-    /// The same of a node that is in the tables.
+    /// Like `is_alive`, for a node that is known to exist.
     fn is_alive_on(&self, of: &Assignment, reach: Reach, seen: Option<&Seen>) -> bool {
         if reach == Reach::Down && self.fenced_until(of).is_none() && !self.is_sticky(of) {
             return false;
@@ -151,46 +150,46 @@ impl<'a> World<'a> {
         if self.is_untaken(of, reach, seen) {
             return false;
         }
-        // Until its node has heard that it is over, it may begin another attempt.
+        // Until its node learns that the task was stopped, it may start another attempt.
         let may_begin = || of.is_live() || (self.reaches.is_unheard(of) && self.is_fenced(of));
         match seen {
-            // Nobody has taken it up yet; once it is over nobody will, unless
-            // its node has not said yet what it has.
+            // No node has accepted it. Once it is stopped, none will, but a node that has not
+            // reported yet may already have it.
             None => may_begin() || reach != Reach::Up,
             Some(seen) if seen.is_gone => false,
-            // Its node tries again by itself.
+            // Its node may restart it without the leader.
             Some(seen) => !seen.state().is_terminal() || (may_begin() && !seen.is_exhausted),
         }
     }
 }
 
 impl World<'_> {
-    /// Its node is down, and may run it until then for all that is known.
+    /// Returns until when a fenced task may still be running on its node, if that node is down.
     fn fenced_until(&self, assignment: &Assignment) -> Option<Millis> {
         let since = self.reaches.down_since(assignment.node.as_ref()?)?;
         let until = since.plus(FENCE_LEASE_MS + FENCE_MARGIN_MS);
         (until > self.now && self.is_fenced(assignment)).then_some(until)
     }
 
-    /// Its node is down: if it is still meant to run there, it is waited for.
+    /// Returns true if the task's node is down.
     fn is_lost(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref();
         node.is_some_and(|id| self.reaches.of(id) == Reach::Down)
     }
 
-    /// It runs, as far as is seen.
+    /// Returns true if the task is reported as running and its node is not down.
     fn runs(&self, assignment: &Assignment) -> bool {
         !self.is_lost(assignment) && self.seen(assignment).is_some_and(Seen::is_running)
     }
 
-    /// Its node is down, and its service waits for that one until then. Not for a
-    /// node that was drained, nor where the task never ran.
+    /// Returns until when the service waits for the task's node to return (`RESCHEDULE_LABEL`). It
+    /// does not wait for a drained node or one where the task never ran.
     fn awaited_until(&self, assignment: &Assignment) -> Option<Millis> {
         let id = assignment.node.as_ref()?;
         let (node, since) = (self.state.node(id)?, self.reaches.down_since(id)?);
         let service = self.state.service(&assignment.service)?;
         let patience = service.spec.labels.get(RESCHEDULE_LABEL);
-        // What does not read was refused when it came.
+        // Invalid durations were rejected on submission.
         let patience = patience.and_then(|text| units::parse_duration(text).ok());
         let until = since.plus_nanos(patience.unwrap_or(0));
         let is_awaited = until > self.now
@@ -207,9 +206,9 @@ impl World<'_> {
         revision.is_some_and(|of| is_fenced(&of.service_labels))
     }
 
-    /// It never got to its node, which only the leader does not reach: another
-    /// may have its place. Not so where that is no gain, for its successor would
-    /// wait for the same node, nor where word that comes late would do harm.
+    /// Returns true if the assignment never reached its node, which only the leader cannot reach,
+    /// so it may be replaced. Excludes global and sticky tasks, whose successor would wait for the
+    /// same node, and fenced tasks, for which a late delivery would be unsafe.
     fn is_untaken(&self, of: &Assignment, reach: Reach, seen: Option<&Seen>) -> bool {
         let is_global = of.slot == 0;
         reach == Reach::Unknown
@@ -220,20 +219,21 @@ impl World<'_> {
             && !self.is_fenced(of)
     }
 
-    /// Its successor waits for its node: it is to find it gone there.
+    /// Returns true if the task's service is sticky. Its successor must wait until it has stopped
+    /// on the same node.
     fn is_sticky(&self, assignment: &Assignment) -> bool {
         let service = self.state.service(&assignment.service);
         service.is_some_and(|of| is_sticky(&of.spec.labels))
     }
 
-    /// Its node gives up its tasks.
+    /// Returns true if the task must leave a drained node.
     fn is_displaced(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref().and_then(|id| self.state.node(id));
         node.is_some_and(|node| node.spec.availability == Availability::Drain)
             && !self.seen(assignment).is_some_and(|seen| seen.is_exhausted)
     }
 
-    /// No attempt of it has come up or ended yet, and one may soon.
+    /// Returns true if no attempt has run or ended yet and the node is not down.
     fn is_starting(&self, assignment: &Assignment) -> bool {
         let attempts = self.seen(assignment).map_or(&[][..], |of| &of.attempts);
         let mut attempts = attempts.iter();
@@ -288,7 +288,7 @@ impl<'a> Draft<'a> {
         reap::plan(self);
     }
 
-    /// Looks at what nodes matter to again at `when`.
+    /// Schedules a pass at `when` for everything that depends on nodes.
     fn wake_nodes(&mut self, when: Millis) {
         self.nodes_due = self.nodes_due.into_iter().chain([when]).min();
     }
@@ -315,8 +315,8 @@ impl<'a> Draft<'a> {
         renewed.is_some_and(|slots| slots.contains(&slot))
     }
 
-    /// This plan changes the service already: what else there is to change is
-    /// for the next.
+    /// Returns true if this plan already modifies the service. Further changes must wait for the
+    /// next pass.
     fn is_put(&self, service: &ServiceId) -> bool {
         let mut changes = self.plan.changes.iter();
         changes.any(|change| match change {
@@ -326,7 +326,7 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// Looks at a service again at `when`.
+    /// Schedules the service for replanning at `when`.
     fn wake(&mut self, service: &ServiceId, when: Millis) {
         match self.due.get_mut(service) {
             Some(due) => *due = (*due).min(when),
@@ -341,8 +341,8 @@ impl<'a> Draft<'a> {
         self.add(assignment)
     }
 
-    /// Why no task of the service as it is now would fit on a node, even in the
-    /// place of all that its slot has there.
+    /// Returns why a task of the current revision would not fit on `node`, even after all tasks in
+    /// `slot` have stopped.
     fn misfit(&mut self, service: &Service, node: &NodeId, slot: &[&Assignment]) -> Option<String> {
         self.measure();
         let loads = self.loads.as_mut()?;
@@ -350,15 +350,15 @@ impl<'a> Draft<'a> {
         let requirement =
             Requirement::of(self.world.state.revision(&service.id, service.revision)?);
         let missed = loads.place_instead(node, number, &requirement, slot).err();
-        // Those that it replaces count no more then.
+        // The replaced tasks would no longer count toward this limit.
         let missed = missed.filter(|missed| *missed != Miss::ReplicasMax)?;
         Some(explain(&Misses::from([(missed, 1)]), &requirement))
     }
 
-    /// As [`Draft::begin`], on a node.
+    /// Like [`Draft::begin`], but on a given node.
     ///
     /// # Errors
-    /// Why it does not fit there even once `leaving` are gone.
+    /// Returns why the task does not fit there even once `leaving` have stopped.
     fn begin_on(
         &mut self,
         service: &Service,
@@ -403,7 +403,7 @@ impl<'a> Draft<'a> {
         &mut self.new[last]
     }
 
-    /// Measures what is taken of the nodes, unless that is done.
+    /// Computes the node loads unless this pass has already done so.
     fn measure(&mut self) {
         if self.loads.is_some() {
             return;

@@ -1,25 +1,24 @@
-//! Moves tasks off nodes that are drained, and off nodes where they keep
-//! failing.
+//! Moves tasks off drained nodes and off nodes where they keep failing.
 //!
-//! A drain follows the service's update order and parallelism, over all of
-//! its nodes together: start-first, the replacement runs before the old task
-//! ends; stop-first, no more than so many are on their way at a time. What
-//! finds no other place is given up in the end, as in Swarm: a drained node is
-//! to be empty. What fails anyway is replaced at once, if there is a node where
-//! it does not.
+//! A drain follows the service's update order and parallelism, counted across all nodes. With
+//! start-first, the replacement runs before the old task stops. With stop-first, only `parallelism`
+//! tasks are in flight at a time. A task that fits nowhere else is eventually stopped anyway,
+//! because a drained node must end up empty, as in Swarm.
+//!
+//! A task that keeps failing is replaced immediately if there is a node where it does not.
 
 use super::rollout::Rules;
 use super::services::{Slot, SlotKey, Slots};
 use super::*;
 
-/// How long what is to leave its node stays for want of another place, in
-/// milliseconds: a board that starts anew is back before.
+/// How long a task stays on a drained node when it fits nowhere else, in milliseconds. Long enough
+/// for another node to reboot.
 const NOWHERE_MS: u64 = 120_000;
 
 pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
     let numbered = slots.iter().filter_map(|(key, slot)| match key {
         SlotKey::Number(number) => Some((*number, slot)),
-        // Nothing else may have the task of a global service.
+        // A global task cannot move to another node.
         SlotKey::Node(_) => None,
     });
     let single: Vec<(u64, &Assignment)> = numbered
@@ -30,7 +29,7 @@ pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) 
     unless_updating(draft, service, &single);
 }
 
-/// The one task of a slot that nothing is done about yet.
+/// Returns the slot's only live task, unless the slot is already being changed.
 fn steady<'a>(
     draft: &Draft<'_>,
     service: &Service,
@@ -87,8 +86,8 @@ fn drain(
     }
 }
 
-/// Gives up what has waited for another place for too long. Its successors wait
-/// on for a node.
+/// Stops tasks on drained nodes whose replacements have been unschedulable for `NOWHERE_MS`. The
+/// replacements stay pending.
 fn evict(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
     let world = draft.world;
     let mut newest = slots.values().filter_map(|slot| slot.live.last());
@@ -110,7 +109,8 @@ fn evict(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
     }
 }
 
-/// During an update its own verdict counts, and would not see what moved.
+/// Moves tasks that keep failing, except during an update: its failure detection would miss a task
+/// that was moved.
 fn unless_updating(draft: &mut Draft<'_>, service: &Service, single: &[(u64, &Assignment)]) {
     let status = service.update_status.as_ref();
     if status.is_some_and(|status| status.state.is_active()) {
@@ -122,7 +122,7 @@ fn unless_updating(draft: &mut Draft<'_>, service: &Service, single: &[(u64, &As
     let policy = service.spec.task_template.restart_policy.as_ref();
     let attempts_max = policy.and_then(|policy| policy.max_attempts);
     if attempts_max.is_some_and(|most| most > 0) {
-        // Its own node counts them.
+        // Attempts are counted per node, so a move would reset the limit.
         return;
     }
     for (number, assignment) in single {

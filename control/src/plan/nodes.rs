@@ -1,17 +1,17 @@
-//! What nodes say of themselves comes into the tables when it is news, and
-//! each has an address of its own where published ports are led through.
+//! Writes changed node descriptions to the cluster state, and allocates each node its address for
+//! forwarding ingress traffic.
 
 use super::*;
 
-/// Nodes whose rows may not be what they should, of many.
+/// Tracks which node records may be out of date, so that a pass need not check them all.
 #[derive(Debug)]
 pub(super) struct Rows {
-    /// Nothing is known of any yet.
+    /// Every node must be checked.
     all: bool,
     stale: BTreeSet<NodeId>,
-    /// There was no address left for them.
+    /// Nodes that could not get an address.
     waiting: BTreeSet<NodeId>,
-    /// There may be one now.
+    /// An address may have been freed.
     is_any_free: bool,
 }
 
@@ -27,12 +27,12 @@ impl Default for Rows {
 }
 
 impl Rows {
-    /// It says something else of itself.
+    /// Marks a node for checking, for example because its description changed.
     pub(super) fn note(&mut self, node: &NodeId) {
         self.stale.insert(node.clone());
     }
 
-    /// A change is about to be applied to `state`.
+    /// Updates the tracking for a change that is about to be applied to `state`.
     pub(super) fn note_change(&mut self, state: &State, change: &Change) {
         match change {
             Change::PutNetwork(_) | Change::RemoveNetwork(_) => self.all = true,
@@ -64,7 +64,7 @@ pub(super) fn plan(draft: &mut Draft<'_>, rows: &mut Rows) {
         while let Some(id) = rows.waiting.pop_first() {
             renew(draft, rows, &id);
             if rows.waiting.contains(&id) {
-                // Nor is there one for those behind it.
+                // The pool is exhausted for the remaining nodes too.
                 return;
             }
         }
@@ -77,7 +77,7 @@ fn renew(draft: &mut Draft<'_>, rows: &mut Rows, id: &NodeId) {
     };
     let described = draft.world.described.get(id);
     let described = described.filter(|described| node.description != **described);
-    // A pool that is exhausted is told of where a task waits for it.
+    // An exhausted pool is reported on the tasks that wait for it.
     let addresses = draft.allocator.of_node(node).unwrap_or_else(|_| {
         rows.waiting.insert(id.clone());
         Vec::new()
@@ -85,7 +85,7 @@ fn renew(draft: &mut Draft<'_>, rows: &mut Rows, id: &NodeId) {
     if described.is_none() && addresses == node.addresses {
         return;
     }
-    // Until that is agreed upon.
+    // Keep the node marked until the change is committed.
     rows.note(id);
     let mut node = node.clone();
     if let Some(described) = described {

@@ -1,49 +1,46 @@
-//! What is to be planned again, and when: a pass looks only at services that
-//! something happened to.
+//! Incremental planning: each pass examines only the services that an event has affected.
 //!
-//! **Invariant:** what a pass leaves out would have yielded nothing; a planner
-//! that knows nothing plans everything, so a new leader needs no special path.
-//! A service counts as settled only when a pass over it came to no changes, so
-//! changes that are never agreed upon are planned again.
+//! Invariant: a service that a pass skips would have produced no changes. A fresh planner plans
+//! everything, so a new leader needs no special path. A service is settled only after a pass
+//! produced no changes for it, so changes that were never committed are planned again.
 
 use super::*;
 
-/// Assignments that are looked at in a millisecond, to be on the safe side.
-/// After a pass the planner rests for as long as it took, before what was
-/// merely seen makes it look again: planning takes half of a core at most.
+/// Conservative estimate of the assignments examined per millisecond. After a pass, the planner
+/// waits for the pass's estimated duration before it reacts to status reports, so planning uses at
+/// most half a core.
 const LOOKS_PER_MS: u64 = 100;
-/// A service that is held up counts as so many assignments: each pass over it
-/// builds its requirements and tries every node.
+/// Cost of a blocked service, in assignments. Each pass builds its requirements and tries every
+/// node.
 const LOOKS_PER_HELD_SERVICE: u64 = 20;
 
 /// A service that needs no pass for now.
 #[derive(Debug)]
 struct Settled {
-    /// Until then, if nothing happens.
+    /// When to replan it if no event occurs first.
     due: Option<Millis>,
-    /// Something else in the cluster holds it up: anything may release it.
+    /// It is blocked by something else in the cluster, so any event may unblock it.
     is_held: bool,
-    /// Every node concerns it.
+    /// A change to any node affects it.
     is_wide: bool,
 }
 
-/// What is known from the passes before. The engine keeps one while this node
-/// leads, and tells it each change before it is applied and of whom something
-/// else is seen.
+/// State carried between passes. The engine keeps one while this node is leader, and notifies it of
+/// every change before applying it and of every task status change.
 #[derive(Debug, Default)]
 pub struct Planner {
     settled: BTreeMap<ServiceId, Settled>,
-    /// Something else is seen of them.
+    /// Services whose observed state has changed.
     noisy: BTreeSet<ServiceId>,
-    /// Something happened since the services that are held up were looked at.
+    /// An event has occurred since blocked services were last planned.
     is_stirred: bool,
-    /// Noise and held up services wait until then.
+    /// `noisy` and blocked services are not replanned before this time.
     pub(super) rests_until: Millis,
-    /// The state of [`Reaches`] that was looked at last.
+    /// The mark of [`Reaches`] at the last pass.
     reaches_mark: u64,
-    /// A node may get another role then.
+    /// When to reconsider node roles.
     nodes_due: Option<Millis>,
-    /// No node gets another role before.
+    /// No role changes before this time.
     roles_rest_until: Millis,
     pending: BTreeMap<ServiceId, Unplaced>,
     trends: BTreeMap<ServiceId, scale::Trend>,
@@ -55,7 +52,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// A change is about to be applied to `state`.
+    /// Marks what is affected by a change that is about to be applied to `state`.
     pub fn note(&mut self, state: &State, change: &Change) {
         self.rows.note_change(state, change);
         match change {
@@ -71,7 +68,7 @@ impl Planner {
         self.is_stirred = true;
     }
 
-    /// What is seen of an assignment is not what it was.
+    /// Records that an assignment's observed state has changed.
     pub fn saw(&mut self, state: &State, assignment: &AssignmentId) {
         if let Some(assignment) = state.assignment(assignment)
             && !self.noisy.contains(&assignment.service)
@@ -81,7 +78,7 @@ impl Planner {
         self.is_stirred = true;
     }
 
-    /// A node says something else of itself.
+    /// Records that a node's description has changed.
     pub fn described(&mut self, node: &NodeId) {
         self.rows.note(node);
     }
@@ -94,7 +91,7 @@ impl Planner {
         self.is_stirred = true;
     }
 
-    /// One pass over what may have something to do.
+    /// Runs one pass over the services that are not settled.
     pub fn plan(&mut self, world: World<'_>, random: &mut Random) -> Plan {
         self.look(world);
         while let Some(node) = self.unchecked.first() {
@@ -123,7 +120,8 @@ impl Planner {
         self.settle(draft)
     }
 
-    /// Takes back into the scope what is due.
+    /// Marks services as unsettled if they are due or affected by a change in liveness or task
+    /// status.
     fn look(&mut self, world: World<'_>) {
         if world.reaches.mark() != self.reaches_mark {
             let changed: Vec<NodeId> = world
@@ -155,7 +153,7 @@ impl Planner {
     fn settle(&mut self, draft: Draft<'_>) -> Plan {
         let world = draft.world;
         let state = world.state;
-        // A pass over nothing does not end the rest after one over much.
+        // A cheap pass must not shorten the wait after an expensive one.
         let looks = draft.looks + LOOKS_PER_HELD_SERVICE * draft.pending.len() as u64;
         let rests_until = world.now.plus(looks / LOOKS_PER_MS);
         self.rests_until = self.rests_until.max(rests_until);
@@ -174,7 +172,8 @@ impl Planner {
             .iter()
             .filter_map(|change| service_of(state, change))
             .collect();
-        // Of a removed service that never had a task nobody speaks any more.
+        // A removed service that never had a task does not come into scope again, so drop its entry
+        // here.
         let explained = self.pending.len();
         let is_known = |id: &ServiceId| state.service(id).is_some() || draft.scope.contains(id);
         self.pending.retain(|id, _| is_known(id));
@@ -209,7 +208,7 @@ impl Planner {
     }
 }
 
-/// The service whose plan a change is part of.
+/// Returns the service that a change belongs to.
 fn service_of<'a>(state: &'a State, change: &'a Change) -> Option<&'a ServiceId> {
     match change {
         Change::PutService(service) => Some(&service.id),

@@ -1,23 +1,21 @@
-//! Nodes that fit, best first.
+//! Ranks the nodes that fit a task.
 //!
-//! Placement preferences make a tree: on each level the branch with the
-//! fewest tasks of the service comes first, whatever its nodes. Below it, and
-//! without preferences, come nodes where the service does not keep failing,
-//! then those without recent outages, then those with the fewest of its tasks,
-//! then those with the fewest tasks.
-//! Reservations count, load does not.
+//! Placement preferences form a tree. At each level, the branch with the fewest tasks of the
+//! service comes first, regardless of its nodes. Within a leaf, or without preferences, the order
+//! of criteria is: no repeated failures of the service, no recent outages, fewest tasks of the
+//! service, fewest tasks overall. Scheduling considers reservations, not measured load.
 //!
-//! Every level is kept in order, so that a hundred thousand tasks cost no more
-//! than their number times the logarithm of the nodes'.
+//! Every level stays sorted, so scheduling costs O(tasks * log(nodes)).
 
 use super::load::{Load, Loads};
 use super::require::Requirement;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Aversion, `is_last`, tasks of the service, tasks, `is_unsteady`, and which node.
+/// Sort key of a node: aversion, `is_last`, tasks of the service, all tasks, `is_unsteady`, node
+/// index.
 type Rank = (u32, bool, u64, u64, bool, usize);
 
-/// Tasks of the service, tasks, and which branch.
+/// Sort key of a branch: tasks of the service, all tasks, branch index.
 type BranchRank = (u64, u64, usize);
 
 #[derive(Debug, Default)]
@@ -25,9 +23,9 @@ struct Branch {
     parent: Option<usize>,
     of_service: u64,
     tasks: u64,
-    /// Branches below with a node to offer.
+    /// Child branches that contain a candidate node.
     open: BTreeSet<BranchRank>,
-    /// Nodes to offer, where there is no branch below.
+    /// Candidate nodes. Only leaves have any.
     nodes: BTreeSet<Rank>,
 }
 
@@ -37,19 +35,19 @@ impl Branch {
     }
 }
 
-/// For the tasks of one revision.
+/// The node ranking for the tasks of one revision.
 #[derive(Debug)]
 pub(super) struct Ranking {
     service: usize,
     revision: u64,
     /// The first is the root.
     branches: Vec<Branch>,
-    /// The branch of each node.
+    /// The leaf branch of each node.
     homes: Vec<usize>,
 }
 
 impl Ranking {
-    /// Ranks nothing yet; [`Ranking::offer`] the nodes that fit.
+    /// Builds the tree without candidates. Add the nodes that fit with [`Ranking::offer`].
     pub(super) fn new(
         loads: &Loads<'_>,
         requirement: &Requirement,
@@ -88,7 +86,7 @@ impl Ranking {
         self.branches[branch].tasks += load.tasks;
     }
 
-    /// The node fits.
+    /// Adds a node as a candidate.
     pub(super) fn offer(&mut self, place: usize, load: &Load<'_>) {
         let rank = (
             load.aversion(self.service, self.revision),
@@ -106,12 +104,12 @@ impl Ranking {
         }
     }
 
-    /// A node that was taken got a task.
+    /// Records that a node returned by `take` received a task.
     pub(super) fn placed(&mut self, place: usize) {
         self.climb(self.homes[place], 1);
     }
 
-    /// The best node; it is offered no more.
+    /// Removes and returns the best candidate.
     pub(super) fn take(&mut self) -> Option<usize> {
         let mut at = 0;
         while let Some((_, _, child)) = self.branches[at].open.first() {
@@ -124,8 +122,7 @@ impl Ranking {
         Some(place)
     }
 
-    /// Puts a branch and those above into their places again, with `more`
-    /// tasks.
+    /// Adds `more` tasks to a branch and its ancestors, and re-sorts each within its parent.
     fn climb(&mut self, from: usize, more: u64) {
         let mut at = from;
         loop {
