@@ -1,36 +1,34 @@
-//! Which nodes the leader reaches, since when, and how steadily.
+//! The leader's view of node liveness: current state, time of the last change and recent outages.
 //!
-//! **Invariant:** nothing here is in the tables: a new leader begins with
-//! [`Reach::Unknown`] for every node and learns. It does not know how a node
-//! is probed.
+//! Invariant: none of this is replicated. A new leader starts with [`Reach::Unknown`] for every
+//! node.
 
 use crate::model::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Falls are remembered for so long, in milliseconds: a board that is steady
-/// for ten minutes is a steady board.
+/// How long an outage counts against a node, in milliseconds. After ten minutes without one, a node
+/// is stable.
 const FALLS_MS: u64 = 600_000;
 
-/// The latest falls kept of a node; the longest hold is reached before.
+/// Number of outages remembered per node. The longest hold is reached with fewer.
 const FALLS_MAX: usize = 8;
 
-/// How long a node is ranked last after its second fall, in milliseconds;
-/// doubled with each more. One reboot is no flapping.
+/// How long a node is ranked last after its second outage, in milliseconds. Doubles with each
+/// further outage. A single reboot does not count as flapping.
 const HOLD_MS_MIN: u64 = 10_000;
 
 /// Longest hold, in milliseconds.
 const HOLD_MS_MAX: u64 = 300_000;
 
-/// Whether a node is there.
+/// A node's liveness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {
-    /// The leader has not heard enough yet: what runs there stays, and nothing
-    /// new goes there.
+    /// The leader lacks information. The node keeps its tasks but gets no new ones.
     #[default]
     Unknown,
-    /// It is there, and its whole report has been taken in.
+    /// The node is reachable and its full report has been processed.
     Up,
-    /// Its tasks go elsewhere.
+    /// The node's tasks are rescheduled.
     Down,
 }
 
@@ -38,15 +36,15 @@ pub enum Reach {
 #[derive(Clone, Debug, Default)]
 struct Track {
     reach: Reach,
-    /// Since when it is so.
+    /// When `reach` last changed.
     since: Millis,
-    /// It has been up since its last fall.
+    /// It has been up since its last outage.
     was_up: bool,
     /// When it went down or its link stalled, oldest first.
     falls: VecDeque<Millis>,
-    /// Assigned to it, and never got there.
+    /// Assignments that were never delivered to the node.
     untaken: BTreeSet<AssignmentId>,
-    /// Of the assignment that its last report said it has. The leader makes none.
+    /// The assignment generation in the node's last report. The leader itself sends no report.
     generation: Option<u64>,
     /// [`Reaches::mark`] at its last change.
     mark: u64,
@@ -63,9 +61,8 @@ impl Track {
     }
 }
 
-/// What the leader knows of all nodes. The engine keeps one while this node
-/// leads, tells it what it sees of each node with [`Reaches::note`], drops it
-/// when the lead is lost and begins with an empty one when it is won.
+/// The leader's view of all nodes. The engine creates an empty one when this node becomes leader,
+/// updates it with [`Reaches::note`] and drops it when leadership is lost.
 #[derive(Clone, Debug, Default)]
 pub struct Reaches {
     tracks: BTreeMap<NodeId, Track>,
@@ -74,10 +71,11 @@ pub struct Reaches {
 }
 
 impl Reaches {
-    /// How `node` is seen now; saying the same again changes nothing. While a
-    /// node is `Down` none of its reports may be answered: fenced tasks go
-    /// elsewhere when the lease that the last answer gave is over. A report
-    /// that is taken in makes it `Up` first.
+    /// Sets the liveness of `node`. Idempotent.
+    ///
+    /// The caller must not respond to reports from a `Down` node, because its fenced tasks are
+    /// rescheduled when the lease from the last response expires. Mark the node `Up` before
+    /// accepting a report.
     pub fn note(&mut self, now: Millis, node: &NodeId, reach: Reach) {
         let is_same = self
             .tracks
@@ -97,15 +95,15 @@ impl Reaches {
         track.since = now;
     }
 
-    /// Counts a stall of the node's link as a fall, unless it made the node `Down`.
+    /// Counts a stall of the node's link as an outage, unless it already made the node `Down`.
     pub(crate) fn note_stall(&mut self, now: Millis, node: &NodeId) {
         if let Some(track) = self.tracks.get_mut(node) {
             track.fall(now);
         }
     }
 
-    /// Which of its assignments never got to `node`, which others reach and the
-    /// leader does not: they may go elsewhere. To be said after [`Reaches::note`].
+    /// Sets the assignments that were never delivered to `node`, which other nodes can reach but
+    /// the leader cannot. They may be rescheduled. Call after [`Reaches::note`].
     pub fn note_untaken(&mut self, node: &NodeId, untaken: BTreeSet<AssignmentId>) {
         if let Some(track) = self.tracks.get_mut(node)
             && track.untaken != untaken
@@ -116,41 +114,42 @@ impl Reaches {
         }
     }
 
-    /// Whether an assignment never got to its node.
+    /// Returns true if the assignment was never delivered to its node.
     pub fn is_untaken(&self, of: &Assignment) -> bool {
         let track = of.node.as_ref().and_then(|node| self.tracks.get(node));
         track.is_some_and(|track| track.untaken.contains(&of.id))
     }
 
-    /// `node` reports that it has its assignment of that log index; gives the one before.
+    /// Records the log index of the assignments that `node` reports having, and returns the
+    /// previous one.
     pub fn note_generation(&mut self, node: &NodeId, generation: u64) -> u64 {
         let track = self.tracks.entry(node.clone()).or_default();
         track.generation.replace(generation).unwrap_or(0)
     }
 
-    /// Whether its node's last report is from before it heard what is wanted of it now.
+    /// Returns true if the node's last report predates the assignment's latest change.
     pub fn is_unheard(&self, of: &Assignment) -> bool {
         let track = of.node.as_ref().and_then(|node| self.tracks.get(node));
         let generation = track.and_then(|track| track.generation);
         generation.is_some_and(|generation| generation < of.meta.version.index)
     }
 
-    /// Forgets a node that is no more.
+    /// Drops a removed node.
     pub fn forget(&mut self, node: &NodeId) {
         self.tracks.remove(node);
     }
 
-    /// Forgets nodes that are no more.
+    /// Drops the nodes for which `is_kept` returns false.
     pub fn retain(&mut self, mut is_kept: impl FnMut(&NodeId) -> bool) {
         self.tracks.retain(|node, _| is_kept(node));
     }
 
-    /// Larger after each change.
+    /// Returns a counter that increases with each change.
     pub fn mark(&self) -> u64 {
         self.mark
     }
 
-    /// Nodes that changed since the mark was that.
+    /// Returns the nodes that changed after `mark`.
     pub fn changed_since(&self, mark: u64) -> impl Iterator<Item = &NodeId> {
         let changed = self.tracks.iter().filter(move |(_, of)| of.mark > mark);
         changed.map(|(node, _)| node)
@@ -160,27 +159,27 @@ impl Reaches {
         self.tracks.get(node).map_or(Reach::Unknown, |of| of.reach)
     }
 
-    /// Since when a node is up.
+    /// Returns when the node came up, if it is up.
     pub fn up_since(&self, node: &NodeId) -> Option<Millis> {
         let up = self.tracks.get(node).filter(|of| of.reach == Reach::Up);
         up.map(|track| track.since)
     }
 
-    /// Since when a node is down.
+    /// Returns when the node went down, if it is down.
     pub fn down_since(&self, node: &NodeId) -> Option<Millis> {
         let down = self.tracks.get(node).filter(|of| of.reach == Reach::Down);
         down.map(|track| track.since)
     }
 
-    /// How often a node went down of late.
+    /// Returns the number of the node's outages within `FALLS_MS`.
     pub fn falls(&self, node: &NodeId, now: Millis) -> usize {
         let falls = self.tracks.get(node).map(|track| track.falls.iter());
         let lately = |fall: &&Millis| now.since(**fall) < FALLS_MS;
         falls.into_iter().flatten().filter(lately).count()
     }
 
-    /// Returns until when a node with repeated outages is ranked last for new
-    /// tasks; `None`: it is steady.
+    /// Returns until when a node with repeated outages is ranked last for new tasks, or `None` if
+    /// it is not.
     pub fn held_until(&self, node: &NodeId, now: Millis) -> Option<Millis> {
         let track = self.tracks.get(node)?;
         if track.reach != Reach::Up {
@@ -199,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_keeps_falling_is_ranked_last_ever_longer() {
+    fn a_flapping_node_is_ranked_last_for_increasing_periods() {
         let (mut reaches, node) = (Reaches::default(), NodeId::from("n"));
         assert_eq!(reaches.of(&node), Reach::Unknown);
         let mut now = Millis(1_000);

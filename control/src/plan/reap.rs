@@ -1,5 +1,5 @@
-//! Lets go of what is over: assignments of removed services, of slots that are
-//! no more, beyond the history, or that nothing is left of.
+//! Removes finished assignments: those of removed services and removed slots, those beyond the task
+//! history limit, and those whose containers are gone.
 
 use super::load::{FAILURES_MAX, failures};
 use super::*;
@@ -16,7 +16,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         let known = state.service(service);
         let is_removed = known.is_none();
         let is_sticky = known.is_some_and(|of| is_sticky(&of.spec.labels));
-        // By slot already, but for those of a global service.
+        // Already sorted by slot, except for global services.
         let mut slots: Vec<&Assignment> = state.assignments_of(service).collect();
         slots.sort_by(|one, other| key(one).cmp(&key(other)));
         for slot in slots.chunk_by_mut(|one, other| key(one) == key(other)) {
@@ -45,8 +45,8 @@ fn reap_slot(
     {
         return;
     }
-    // What lives counts before what is over: an update that was taken back leaves
-    // an older task, and younger ones that failed. Then the youngest.
+    // Sort live tasks first, then by age, newest first. After a rollback, the live task can be
+    // older than the failed ones.
     assignments.sort_by_key(|assignment| (!is_live(assignment), Reverse(assignment.born)));
     let is_given_up = is_removed || !(is_renewed || assignments.iter().any(is_live));
     let mut kept = 0;
@@ -62,7 +62,7 @@ fn reap_slot(
             draft.plan.changes.push(Change::RemoveAssignment(id));
             continue;
         }
-        // Where it keeps failing is to be known for a while.
+        // Keep repeated failures for a while, so that the scheduler avoids that node.
         let has_failed = seen.is_some_and(|of| failures(of, draft.world.now) >= FAILURES_MAX);
         let is_forgotten =
             limit >= 0 && kept as i64 > limit && !has_failed && !draft.world.is_alive(assignment);
@@ -72,14 +72,14 @@ fn reap_slot(
     }
 }
 
-/// What tells where the slot's volumes are.
+/// Returns the assignment that records which node holds the slot's volumes.
 fn home(world: World<'_>, slot: &[&Assignment]) -> Option<AssignmentId> {
     let homes = slot.iter().filter(|of| sticky::is_home(world, of));
     let latest = homes.max_by_key(|of| of.born);
     latest.map(|of| of.id.clone())
 }
 
-/// Nothing of it is left anywhere.
+/// Returns true if no node has a container of this assignment.
 pub(super) fn is_gone(world: World<'_>, assignment: &Assignment) -> bool {
     let Some(node) = &assignment.node else {
         return true;

@@ -1,9 +1,8 @@
-//! Moves tasks onto nodes that joined, where the operator asked for it with
-//! the label `skep.rebalance=true` on the cluster or the service.
+//! Moves tasks onto newly joined nodes. Enabled by the label `skep.rebalance=true` on the cluster
+//! or the service.
 //!
-//! **Invariant:** start-first, one task of a service at a time and few in all,
-//! and only while every task of the service is up: no replica is ever the only
-//! one that is well.
+//! Invariant: moves are start-first, one per service at a time and few in total. A task moves only
+//! while all tasks of its service are running, so a move never leaves a single healthy replica.
 
 use super::load::Loads;
 use super::rank::Ranking;
@@ -11,18 +10,16 @@ use super::require::Requirement;
 use super::services::{SlotKey, Slots};
 use super::*;
 
-/// `true` opts in; on a service, `false` opts out of the cluster's.
+/// `true` enables rebalancing. On a service, `false` overrides the cluster's setting.
 const LABEL: &str = "skep.rebalance";
 
-/// Tasks on their way by any reason, in the whole cluster, above which nothing
-/// is moved for balance alone.
+/// Rebalancing pauses while this many replacements are in flight in the cluster, for any reason.
 const MOVES_MAX: usize = 4;
 
-/// A node must be up for so long before it attracts tasks, in milliseconds.
+/// Minimum uptime before a node receives rebalanced tasks, in milliseconds.
 const STEADY_MS: u64 = 30_000;
 
-/// All tasks of a service must be up for so long between moves, in
-/// milliseconds.
+/// How long all tasks of a service must have been running before the next move, in milliseconds.
 const CALM_MS: u64 = 10_000;
 
 /// A service whose tasks are all up and may be moved.
@@ -31,7 +28,7 @@ pub(super) struct Candidate<'a> {
     slots: Vec<(u64, &'a Assignment)>,
 }
 
-/// Whether there is anything to do for it at all.
+/// Returns the service as a candidate if it may be rebalanced now.
 pub(super) fn candidate<'a>(
     draft: &mut Draft<'a>,
     service: &'a Service,
@@ -86,7 +83,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     for candidate in std::mem::take(&mut draft.candidates) {
         let made = draft.new.iter().filter(|of| of.by_update).count();
         if draft.in_flight + made >= MOVES_MAX {
-            // Each that comes up makes room, and is planned for.
+            // Each replacement that starts frees capacity and triggers another pass.
             draft.held.insert(candidate.service.id.clone());
             continue;
         }
@@ -97,8 +94,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// The task to move: its node, or its branch of the preferences, has at least
-/// two more of the service than where the next one would go.
+/// Returns the task to move. Its node, or its branch of the placement preferences, must have at
+/// least two more of the service's tasks than the best target.
 fn choose<'a>(draft: &mut Draft<'_>, candidate: &Candidate<'a>) -> Option<(u64, &'a Assignment)> {
     draft.measure();
     let world = draft.world;
@@ -149,12 +146,12 @@ fn choose<'a>(draft: &mut Draft<'_>, candidate: &Candidate<'a>) -> Option<(u64, 
     found
 }
 
-/// How many more tasks of a service are elsewhere than on the best node.
+/// Computes how many more tasks of a service a node has than the best target.
 struct Excess<'l> {
     service: usize,
     best: usize,
     path: Vec<&'l str>,
-    /// Tasks of each branch of the preferences.
+    /// The service's task count in each branch of the placement preferences.
     branches: BTreeMap<Vec<&'l str>, u64>,
 }
 
@@ -175,7 +172,7 @@ impl<'l> Excess<'l> {
         }
     }
 
-    /// Compared where the ways to the two nodes part.
+    /// Compares the counts at the level where the two nodes' paths in the tree diverge.
     fn of(&self, loads: &Loads<'l>, requirement: &Requirement, place: usize) -> u64 {
         let path = path(loads.nodes[place].node, requirement);
         let parts = (0..path.len()).find(|depth| path[*depth] != self.path[*depth]);

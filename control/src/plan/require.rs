@@ -1,15 +1,14 @@
-//! What a task asks of a node, and why a node does not fit, in swarmkit's
-//! words.
+//! A task's node requirements, and swarmkit's messages for nodes that do not meet them.
 
 use super::*;
 use crate::constraint::{Eligibility, Spread};
 
-/// What the tasks of one revision ask of a node.
+/// The node requirements of one revision's tasks.
 #[derive(Debug, Default)]
 pub(super) struct Requirement {
     pub(super) nano_cpus: i64,
     pub(super) memory_bytes: i64,
-    /// How many of each kind.
+    /// Required count of each generic resource kind.
     pub(super) generic: BTreeMap<String, i64>,
     pub(super) eligibility: Eligibility,
     /// Paths on the node.
@@ -35,7 +34,7 @@ pub(super) enum Miss {
     ManagersFull,
 }
 
-/// How many nodes are ruled out by what.
+/// Number of nodes rejected by each filter.
 pub(super) type Misses = BTreeMap<Miss, usize>;
 
 impl Requirement {
@@ -77,13 +76,13 @@ impl Requirement {
         self.devices.iter().all(has)
     }
 
-    /// Whether a task may be on a node for as long as that is as it is.
+    /// Returns true if the node meets the task's constraints and has its devices.
     pub(super) fn may_stay_on(&self, node: &Node) -> bool {
         self.eligibility.are_constraints_met_by(node) && self.has_devices(node)
     }
 }
 
-/// What was wrong was refused when it came.
+/// Returns the host paths of the requested devices. Invalid labels were rejected on submission.
 fn devices_of(revision: &Revision) -> Vec<String> {
     let devices = DeviceMapping::of_service(&revision.service_labels).unwrap_or_default();
     devices.into_iter().map(|of| of.path_on_host).collect()
@@ -103,7 +102,7 @@ impl Miss {
             Self::Platform => format!("unsupported platform {on}"),
             Self::Device => format!("{} missing {on}", asked.devices.join(" or ")),
             Self::HostPort => format!("host-mode port already in use {on}"),
-            // swarmkit leaves out where.
+            // swarmkit omits the node count here.
             Self::ReplicasMax => format!("max replicas per node limit exceed {on}"),
             Self::NodeFull => format!("limit \"tasks on a node\" reached {on}"),
             Self::ManagersFull => "limit \"specs of placed tasks\" reached".to_owned(),
@@ -111,7 +110,7 @@ impl Miss {
     }
 }
 
-/// What rules out most comes first.
+/// Builds the "no suitable node" message, with the most frequent reason first.
 pub(super) fn explain(misses: &Misses, asked: &Requirement) -> String {
     let mut ordered: Vec<(&Miss, &usize)> = misses.iter().collect();
     ordered.sort_by(|one, other| other.1.cmp(one.1));

@@ -1,15 +1,14 @@
-//! Rolling updates: slots that were made from another revision are replaced,
-//! some at a time, and watched.
+//! Rolling updates: replaces outdated slots a few at a time and monitors the new tasks.
 //!
-//! The state of an update is what can be seen of it: which slots are made from
-//! the current revision since it began, since when they run, which failed. So
-//! a new leader continues where the old one stopped.
+//! An update's progress is derived from the cluster and task state: which slots got the current
+//! revision since it began, how long they have run and which failed. A new leader therefore
+//! continues where the old one stopped.
 
 use super::difference::{Difference, difference};
 use super::services::{Slot, SlotKey, Slots};
 use super::*;
 
-/// How long a new task is watched unless the service says: Docker's 5 s.
+/// Default monitoring period of a new task: 5 s, as in Docker.
 const MONITOR_NANOS: i64 = 5 * SECOND;
 
 pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
@@ -49,8 +48,8 @@ pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) 
     if let Some(when) = watched.next {
         draft.wake(&service.id, when);
     }
-    // Lost nodes of a global service hold up nobody, and get their new task when they
-    // are back. They come last: until then the update may be taken back.
+    // Down nodes do not block a global service's update, and get their new task when they return.
+    // They are handled last, because until then the update may be rolled back.
     let world = draft.world;
     let is_lost =
         |key: &SlotKey| matches!(key, SlotKey::Node(id) if world.reaches.of(id) == Reach::Down);
@@ -71,8 +70,8 @@ pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) 
     }
 }
 
-/// Whether a global service keeps its task on a node that it is still meant for, as
-/// the new one would not fit there. The update is not over then, and says why.
+/// Returns true if a global service keeps its old task on a node that is still eligible, because
+/// the new task would not fit there. The update then stays incomplete and reports the reason.
 fn stays(draft: &mut Draft<'_>, service: &Service, key: &SlotKey, slot: &Slot<'_>) -> bool {
     let world = draft.world;
     let SlotKey::Node(id) = key else { return false };
@@ -90,7 +89,7 @@ fn stays(draft: &mut Draft<'_>, service: &Service, key: &SlotKey, slot: &Slot<'_
     true
 }
 
-/// How an update goes on, with Docker's defaults.
+/// The update or rollback settings, with Docker's defaults filled in.
 pub(super) struct Rules {
     /// 0: all at once.
     pub(super) parallelism: u64,
@@ -99,7 +98,7 @@ pub(super) struct Rules {
     failure_ratio_max: i32,
     action: Action,
     pub(super) is_start_first: bool,
-    /// Its tasks run once, and are to end.
+    /// The tasks run once and are expected to exit.
     runs_once: bool,
 }
 
@@ -137,31 +136,31 @@ impl Rules {
                 "rollback" => Action::Rollback,
                 _ => Action::Pause,
             },
-            // Never two of what must not run twice, or has one volume or address.
+            // Never overlap tasks that are fenced or that share a volume or a fixed address.
             is_start_first: config.order == "start-first"
                 && !is_fenced(&service.spec.labels)
                 && !is_sticky(&service.spec.labels)
                 && !networks.any(|of| of.driver_opts.contains_key(ADDRESS_OPTION)),
-            // Not `on-failure`: most servers have that, and one that has ended
-            // well would not even be started again.
+            // Excludes `on-failure`: most servers use it, and one that exits with 0 would not even
+            // be restarted.
             runs_once: condition == Some(RestartCondition::None),
         }
     }
 }
 
-/// What is seen of the slots that the update has replaced so far.
+/// The observed state of the slots that the update has replaced so far.
 #[derive(Default)]
 struct Watched {
     replaced: usize,
-    /// Not up yet, or up for less than the delay.
+    /// Number of tasks that have not started yet, or have run for less than the update delay.
     in_flight: usize,
-    /// One of them is not up yet.
+    /// At least one task has not started yet.
     is_starting: bool,
-    /// First task of each slot that failed while it was watched.
+    /// For each slot, the first task that failed within the monitoring period.
     failures: Vec<TaskId>,
-    /// When the last of them came up.
+    /// When the most recent task started.
     last_up: Option<Millis>,
-    /// When the next delay is over.
+    /// When the next update delay expires.
     next: Option<Millis>,
 }
 
@@ -184,7 +183,7 @@ impl Watched {
                 watched.replaced += 1;
                 watched.look_at(draft, assignment, rules);
             } else if world.is_starting(assignment) {
-                // On its way off a drained node.
+                // A replacement for a task on a drained node.
                 watched.in_flight += 1;
             }
         }
@@ -198,12 +197,13 @@ impl Watched {
             .map_or(&[][..], |seen| &seen.attempts);
         let failed = attempts.iter().find(|attempt| {
             let lived = match (attempt.running_since, attempt.ended) {
-                // Nobody knows any more: had it been too short, it was seen then.
+                // The run time was lost in a restart. An early exit would have been detected before
+                // it.
                 (Some(_), Some(Millis(0))) => u64::MAX,
                 (Some(since), Some(ended)) => ended.since(since),
                 _ => 0,
             };
-            // Who is to run on has not ended well, whatever its exit code says.
+            // For a long-running task, any exit is a failure, even with code 0.
             let is_early = !rules.runs_once && attempt.status.state == TaskState::Complete;
             (attempt.has_failed() || is_early)
                 && Millis(lived) <= Millis(0).plus_nanos(rules.monitor_nanos)
@@ -219,7 +219,8 @@ impl Watched {
             self.in_flight += 1;
             return;
         };
-        // Its node forgets old attempts: one that keeps failing would be new for ever.
+        // Remember the first start. The node discards old attempts, so a task that keeps failing
+        // would otherwise always look new.
         if attempts.iter().any(|attempt| attempt.ended.is_some()) {
             up = up.min(*draft.first_up.entry(assignment.id.clone()).or_insert(up));
         }
@@ -231,7 +232,7 @@ impl Watched {
         }
     }
 
-    /// The task whose failure is one too many.
+    /// Returns the failed task to report if the failure ratio is exceeded.
     fn verdict(&self, rules: &Rules, dirty: usize) -> Option<&TaskId> {
         if rules.action == Action::Continue {
             return None;
@@ -243,9 +244,8 @@ impl Watched {
     }
 }
 
-/// The slot whose older task stays beside the new one, for no task of the service
-/// has been up for as long as new ones are watched: if they all fail, that one is
-/// left to answer.
+/// Returns the slot whose old task keeps running beside the new one until some task of the service
+/// has outlasted the monitoring period. If all new tasks fail, that task still serves requests.
 pub(super) fn last_good<'a>(
     draft: &mut Draft<'_>,
     service: &Service,
@@ -270,7 +270,7 @@ pub(super) fn last_good<'a>(
         }
         let is_good = |of: &&Assignment| proven_at(of).is_some() && of.revision != newest.revision;
         match proven {
-            // Nobody ends it yet.
+            // The new task is not running yet, so the old one stays anyway.
             None if older.iter().any(is_good) => return None,
             Some(at) if kept.is_none() && older.iter().any(is_good) => kept = Some((key, at)),
             _ => {}
@@ -281,10 +281,9 @@ pub(super) fn last_good<'a>(
     Some(key)
 }
 
-/// Slots whose task would be made differently now: first those that nobody would
-/// miss, such as the ones that an update which this one overtakes has half way
-/// replaced, then by number. What waits for its volumes on a lost node comes last: it
-/// would hold up the others. A paused node has its turn when it is active again.
+/// Returns the outdated slots in update order: first those without a running task, such as slots
+/// left half replaced by a superseded update, then by number. Sticky slots on down nodes come last,
+/// because they would block the others. Paused nodes are skipped until they are active again.
 fn dirty_slots(draft: &Draft<'_>, service: &Service, slots: &Slots<'_>) -> Vec<SlotKey> {
     let mut up_to_date = UpToDate::default();
     let is_paused = |key: &SlotKey| {
@@ -315,8 +314,8 @@ fn dirty_slots(draft: &Draft<'_>, service: &Service, slots: &Slots<'_>) -> Vec<S
     dirty.into_iter().map(|(.., key)| key).collect()
 }
 
-/// The older task of a slot that runs just as the service wants it again, after
-/// an update that is taken back: what was to follow it is not needed.
+/// Returns an older running task of the slot that matches the spec again after a rollback. Its
+/// successors are then not needed.
 fn good_again<'a>(world: World<'_>, service: &Service, slot: &Slot<'a>) -> Option<&'a Assignment> {
     let (_, older) = slot.live.split_last()?;
     let is_good = |of: &&Assignment| {
@@ -330,8 +329,8 @@ fn good_again<'a>(world: World<'_>, service: &Service, slot: &Slot<'a>) -> Optio
     older.iter().copied().rfind(is_good)
 }
 
-/// Makes the new task of a slot, unless an older one will do. What is half way
-/// replaced already, by an update that this one overtakes, makes room, too.
+/// Creates the slot's new task, unless an older one matches the spec. Also stops unfinished
+/// replacements from a superseded update.
 fn replace(
     draft: &mut Draft<'_>,
     service: &Service,
@@ -373,17 +372,17 @@ fn replace(
         new.by_update = true;
         return;
     }
-    // It has nowhere else to go: beside the old one or in its place.
+    // A global task cannot go elsewhere, so fall back to stopping the old one first.
     for assignment in &slot.live {
         draft.end(assignment, TaskState::Shutdown);
     }
-    // Else the next pass tries again, and says why it does not fit.
+    // On failure, the next pass retries and reports why the task does not fit.
     if let Ok(new) = draft.begin_on(service, node, TaskState::Ready, &slot.all()) {
         new.by_update = true;
     }
 }
 
-/// Too many failures.
+/// Applies the failure action: rolls back or pauses the update.
 fn react(
     draft: &mut Draft<'_>,
     service: &Service,
@@ -417,7 +416,7 @@ fn react(
     set_status(draft, service, state, message, WallTime::NEVER);
 }
 
-/// The endpoint of the spec again; a port that the cluster had chosen stays.
+/// Recomputes the published ports from the restored spec, keeping dynamically allocated ones.
 fn ports_again(service: &Service, state: &State) -> Vec<PortConfig> {
     let endpoint = service.spec.endpoint_spec.clone().unwrap_or_default();
     let before = state.service(&service.id).map_or(&[][..], |of| &of.ports);
@@ -431,7 +430,7 @@ fn ports_again(service: &Service, state: &State) -> Vec<PortConfig> {
         let chosen = before
             .iter()
             .find(|old| old.target_port == port.target_port && old.protocol == port.protocol);
-        // The update that failed may have given it back.
+        // The failed update may have released the port.
         let free = || {
             DYNAMIC_PORTS
                 .filter(|_| port.is_ingress())
@@ -447,7 +446,8 @@ fn ports_again(service: &Service, state: &State) -> Vec<PortConfig> {
     ports
 }
 
-/// Every slot is replaced: the last ones are watched for a while longer.
+/// Completes an update whose slots are all replaced, once the last task's monitoring period has
+/// passed.
 fn finish(draft: &mut Draft<'_>, service: &Service, rules: &Rules, watched: &Watched) {
     if watched.is_starting {
         return;

@@ -1,31 +1,29 @@
-//! Services that scale by themselves: what their tasks use moves the replicas
-//! between the bounds that the labels name.
+//! Autoscaling: adjusts a service's replicas to its tasks' usage, within the bounds set by its
+//! labels.
 //!
-//! More come at once, fewer only when fewer would have done for a while; after
-//! either the service rests, so that what the last change brought is seen
-//! before the next. What is remembered for that begins anew with each leader,
-//! who then waits for longer, never for less.
+//! It scales up immediately, and scales down only after demand has stayed low for a while. A
+//! cooldown follows each change, so that its effect is measured before the next. This state is not
+//! replicated: a new leader restarts the timers, which can only lengthen the wait.
 
 use super::*;
 
-/// Use that is off the target by no more than that many percent of it is on it.
+/// Usage that exceeds the target by at most this percentage does not trigger scaling.
 const TOLERANCE_PERCENT: u64 = 10;
-/// How long the last change is left to show, in milliseconds: tasks start, and
-/// are measured twice.
+/// Cooldown after a change, in milliseconds. Long enough for tasks to start and be measured twice.
 const REST_MS: u64 = 10_000;
-/// How long fewer replicas must do before some go, in milliseconds: a lull is
-/// no end.
+/// How long demand must stay low before scaling down, in milliseconds, so that a brief dip is
+/// ignored.
 const LOW_MS: u64 = 60_000;
 
-/// What is remembered of one service from pass to pass.
+/// One service's autoscaler state between passes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trend {
     rest_until: Millis,
-    /// Since when fewer would have done, and how many at most.
+    /// When demand fell below the current replicas, and the highest demand since.
     low: Option<(Millis, u64)>,
 }
 
-/// What the tasks' use comes to.
+/// The replica count that the usage calls for, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Demand {
     replicas: u64,
@@ -58,8 +56,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// What the service is to have, as far as its use tells. `None` while that
-/// tells nothing: no task is measured yet, or an update replaces them.
+/// Computes the replicas needed for the measured usage. Returns `None` if no task is measured yet
+/// or an update is unfinished.
 fn demand(world: World<'_>, service: &Service, scale: Autoscale) -> Option<Demand> {
     let is_steady = |status: &UpdateStatus| {
         use UpdateState::{Completed, RollbackCompleted};
@@ -74,11 +72,11 @@ fn demand(world: World<'_>, service: &Service, scale: Autoscale) -> Option<Deman
     };
     let running = live().filter(|of| world.runs(of));
     let loads: Vec<&TaskLoad> = running.filter_map(|of| world.usage.get(&of.id)).collect();
-    // Who waits for its node helps nobody until then.
+    // Tasks that wait for a down node provide no capacity.
     let away = live().filter(|of| services::is_away(world, service, of));
     let away = away.count() as u64;
     let replicas = service.spec.mode.replicas().saturating_sub(away);
-    // What nodes say may be anything.
+    // Nodes can report arbitrary values, so the sums saturate.
     let sum = |of: fn(&TaskLoad) -> u64| {
         loads
             .iter()
@@ -108,7 +106,8 @@ fn demand(world: World<'_>, service: &Service, scale: Autoscale) -> Option<Deman
     })
 }
 
-/// Billionths of a core that a task has for itself.
+/// Returns a task's CPU allotment in billionths of a core: its reservation, else its limit, else
+/// one core.
 fn allotted(spec: &ServiceSpec) -> u64 {
     let resources = spec.task_template.resources.as_ref();
     let reserved = resources.and_then(|of| of.reservations.as_ref());
@@ -122,9 +121,9 @@ fn allotted(spec: &ServiceSpec) -> u64 {
     first.unwrap_or(SECOND).unsigned_abs()
 }
 
-/// How many tasks would be on target if `count` of the `replicas` use so much
-/// together, and what each of them uses. Who is not measured adds nothing to
-/// what is needed, and is not taken for idle either.
+/// Returns the replicas needed to meet `target` and the average usage per task, given that `count`
+/// of the `replicas` use `used` in total. Unmeasured tasks add no demand, but do not count as idle
+/// either.
 fn needed(used: u64, target: u64, count: u64, replicas: u64) -> Option<(u64, u64)> {
     let each = used.checked_div(count)?;
     let more = used.div_ceil(target);
@@ -136,7 +135,7 @@ fn needed(used: u64, target: u64, count: u64, replicas: u64) -> Option<(u64, u64
 }
 
 impl Trend {
-    /// Nobody here knows what was changed last.
+    /// Starts with a cooldown, because the time of the last change is unknown.
     fn begin(now: Millis) -> Self {
         Self {
             rest_until: now.plus(REST_MS),
@@ -144,8 +143,8 @@ impl Trend {
         }
     }
 
-    /// The number of replicas from now on, and why; or when to look again,
-    /// whatever happens.
+    /// Returns the new replica count with its reason, `None` for no change, or `Err` with the time
+    /// at which to check again.
     fn decide(
         &mut self,
         now: Millis,
@@ -188,8 +187,7 @@ impl Trend {
     }
 }
 
-/// The service with other replicas; its status says why, behind what an update
-/// came to.
+/// Returns the change that sets the new replica count and appends the reason to the update status.
 fn scaled(world: World<'_>, service: &Service, next: &Demand) -> Change {
     let mut service = service.clone();
     let before = service.spec.mode.replicas();
@@ -222,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_are_about_on_target_stay_as_many() {
+    fn replicas_stay_unchanged_within_the_tolerance() {
         let needed = |each: u64, count, replicas| {
             needed(each * count, 50, count, replicas).map(|(wanted, _)| wanted)
         };
@@ -238,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn more_come_at_once_and_fewer_after_a_while() {
+    fn scales_up_at_once_and_down_after_a_delay() {
         let mut trend = Trend::default();
         let start = Millis(1_000_000);
         let at = |millis| start.plus(millis);
@@ -263,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_whatever_is_used() {
+    fn replicas_stay_within_bounds_regardless_of_usage() {
         let decide = |current, demand| {
             let decided = Trend::default().decide(Millis(9), current, SCALE, demand);
             decided.map(|next| next.map(|next| next.replicas))

@@ -1,4 +1,4 @@
-//! Gives each waiting assignment a node, or says why none fits.
+//! The scheduler: assigns each pending task to a node, or records why none fits.
 
 use super::load::Loads;
 use super::rank::Ranking;
@@ -6,7 +6,7 @@ use super::require::{Miss, Misses, explain};
 use super::sticky;
 use super::*;
 
-/// An assignment without a node: of the tables, or of this draft.
+/// An assignment without a node, either stored or created by this pass.
 pub(super) enum Waiting {
     Known(AssignmentId),
     New(usize),
@@ -30,7 +30,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// Equal assignments.
+/// Schedules a group of assignments with the same service and revision.
 fn place(draft: &mut Draft<'_>, group: Vec<Waiting>) {
     let state = draft.world.state;
     let first = match &group[0] {
@@ -52,7 +52,7 @@ fn place(draft: &mut Draft<'_>, group: Vec<Waiting>) {
     draft.loads = Some(loads);
 }
 
-/// They get no node for now.
+/// Leaves the group pending with the reason `why`.
 fn hold(draft: &mut Draft<'_>, service: &ServiceId, group: &[Waiting], why: &str) {
     let ids = group.iter().filter_map(|waiting| match waiting {
         Waiting::Known(id) => Some(id.clone()),
@@ -107,9 +107,9 @@ fn place_on(draft: &mut Draft<'_>, loads: &mut Loads<'_>, first: &Assignment, gr
     }
 }
 
-/// Falls back from start-first to stop-first for tasks that fit nowhere but in the
-/// place of their own predecessor, which holds a host port, a reservation or the
-/// node's last replica. Returns whether it stopped any.
+/// Falls back from start-first to stop-first for tasks that fit only where their predecessor runs,
+/// because it holds a host port, a reservation or the node's last allowed replica. Returns true if
+/// it stopped any task.
 fn stop_predecessors(
     draft: &mut Draft<'_>,
     loads: &mut Loads<'_>,
@@ -131,7 +131,7 @@ fn stop_predecessors(
     let mut placed: BTreeMap<u64, &Assignment> = BTreeMap::new();
     let all = world.state.assignments_of(&first.service);
     for task in all.filter(|of| of.node.is_some() && world.is_alive(of) && !world.is_lost(of)) {
-        // A task that stops, or overlaps with its successor, is about to make room.
+        // A task that is stopping, or that overlaps with its successor, will soon free resources.
         let stops = !task.is_live() || draft.ended.contains(&task.id);
         if stops || placed.insert(task.slot, task).is_some() {
             return false;
@@ -174,9 +174,9 @@ fn stop_predecessors(
     has_stopped
 }
 
-/// Gives an assignment its node, and addresses for its networks; `place`: or
-/// why there is none. `first` is of its service and revision. Returns whether
-/// it got them; else it is told why not.
+/// Binds an assignment to the node at index `place` and allocates its addresses. `first` is any
+/// assignment of the same service and revision. If `place` is an error or allocation fails, records
+/// the pending reason and returns false.
 pub(super) fn give(
     draft: &mut Draft<'_>,
     loads: &mut Loads<'_>,
@@ -218,7 +218,7 @@ pub(super) fn give(
     true
 }
 
-/// What gives an assignment of the tables its node.
+/// Returns the change that binds a stored assignment to its node.
 fn bind(known: Assignment) -> Option<Change> {
     Some(Change::Bind {
         assignment: known.id,

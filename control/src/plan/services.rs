@@ -1,29 +1,29 @@
-//! For each service: how many slots, which of them go, which are made anew.
+//! Reconciles each service's slots: decides which tasks to stop and which to create.
 
 use super::*;
 use crate::limits::SwarmRoom;
 use load::keeps_failing;
 
-/// Replicated services count slots; global ones have one on each node.
+/// Replicated services have numbered slots. Global services have one slot per node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SlotKey {
     Number(u64),
     Node(NodeId),
 }
 
-/// One slot: what is meant to run in it, and what may still run.
+/// The tasks of one slot that should be running or may still be running.
 #[derive(Debug, Default)]
 pub(super) struct Slot<'a> {
-    /// Meant to run, by birth. More than one only while it is replaced.
+    /// Tasks that should run, oldest first. More than one only during a replacement.
     pub(super) live: Vec<&'a Assignment>,
-    /// Told to stop, and not seen to have.
+    /// Tasks that should stop but have not been observed to.
     pub(super) stopping: Vec<&'a Assignment>,
-    /// Still wanted on a node that is down, until a replacement has run.
+    /// Tasks on a down node, which keep their desired state until a replacement has run.
     pub(super) lost: Vec<&'a Assignment>,
 }
 
 impl<'a> Slot<'a> {
-    /// All that may hold something of a node.
+    /// Returns the tasks that may hold node resources.
     pub(super) fn all(&self) -> Vec<&'a Assignment> {
         [&self.live[..], &self.stopping[..]].concat()
     }
@@ -63,7 +63,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// The slots as they are, without what may not stay where it is.
+/// Groups a service's assignments into slots, and stops those that may not stay on their node.
 fn observe<'a>(draft: &mut Draft<'a>, service: &Service) -> Slots<'a> {
     let world = draft.world;
     let mut requirements: BTreeMap<u64, Requirement> = BTreeMap::new();
@@ -97,7 +97,7 @@ fn observe<'a>(draft: &mut Draft<'a>, service: &Service) -> Slots<'a> {
         if seen.is_some_and(|seen| keeps_failing(seen, world.now)) {
             draft.failing.insert(assignment.id.clone());
         }
-        // Those it was made with: other ones are for the rollout to bring.
+        // Use the task's own revision. The rolling update applies newer requirements.
         let requirement = requirements.entry(assignment.revision).or_insert_with(|| {
             let revision = world.state.revision(&service.id, assignment.revision);
             revision.map_or_else(Requirement::default, |of| Requirement::of(of))
@@ -142,28 +142,28 @@ fn may_stay(
         return false;
     };
     if seen.is_some_and(|seen| seen.is_exhausted) {
-        // It has run its course; nothing of it is lost with the node.
+        // The task has finished for good, so the node's state does not matter.
         return true;
     }
     match node.spec.availability {
         _ if reach == Reach::Down && !is_awaited(world, service, node, assignment) => false,
         _ if world.is_untaken(assignment, reach, seen) => false,
-        // Replicas move one after the other.
+        // `moves` drains replicas gradually.
         Availability::Drain => !service.spec.mode.is_global(),
-        // Pausing holds off evictions, too.
+        // Pausing also prevents evictions.
         Availability::Pause => true,
         Availability::Active => requirement.may_stay_on(node),
     }
 }
 
-/// Its node is down, and nothing takes its place meanwhile.
+/// Returns true if the task's node is down and the task is not being replaced.
 pub(super) fn is_away(world: World<'_>, service: &Service, of: &Assignment) -> bool {
     let node = of.node.as_ref().and_then(|id| world.state.node(id));
     world.is_lost(of) && node.is_some_and(|node| is_awaited(world, service, node, of))
 }
 
-/// Its node is down, and it stays there: its service is patient, or nothing else
-/// might have its successor.
+/// Returns true if a task stays assigned to its down node, because its service delays rescheduling
+/// or its successor could run nowhere else.
 fn is_awaited(world: World<'_>, service: &Service, node: &Node, of: &Assignment) -> bool {
     let mode = &service.spec.mode;
     let is_at_home = || {
@@ -205,7 +205,8 @@ fn replicated(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>) {
     }
 }
 
-/// While something of the slot may still be up, its next task only gets ready.
+/// Returns a new task's desired state: `Ready` while a predecessor is still stopping, else
+/// `Running`.
 pub(super) fn first_desired(slot: Option<&Slot<'_>>) -> TaskState {
     match slot {
         Some(slot) if !slot.stopping.is_empty() => TaskState::Ready,
@@ -213,12 +214,12 @@ pub(super) fn first_desired(slot: Option<&Slot<'_>>) -> TaskState {
     }
 }
 
-/// Gives up slots: of drained and lost nodes first, then of the nodes with most of
-/// the service's tasks, then those that do not run, then the highest.
+/// Removes `surplus` slots: first those on drained or down nodes, then those on the nodes with the
+/// most tasks of the service, then those that are not running, then the highest numbers.
 fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
     let world = draft.world;
     let desired = match is_sticky(&service.spec.labels) {
-        // To be found again when the service grows.
+        // Keep the assignment, so that the slot returns to its node on scale-up.
         true => TaskState::Shutdown,
         false => TaskState::Remove,
     };
@@ -231,7 +232,7 @@ fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surpl
             (!slot.live.iter().any(runs), key)
         })
         .collect();
-    // Running ones first, so that the others are the later ones of their node.
+    // Sort running tasks first, so that idle ones are the first to go on each node.
     order.sort();
     let mut ranked: Vec<(bool, usize, bool, SlotKey)> = order
         .into_iter()
@@ -255,7 +256,7 @@ fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surpl
     }
 }
 
-/// One on each node that fits; `done` are those that need no other.
+/// Creates a task on each eligible node that lacks one, except the nodes in `done`.
 pub(super) fn global(
     draft: &mut Draft<'_>,
     service: &Service,
@@ -291,9 +292,8 @@ pub(super) fn global(
     }
 }
 
-/// Within a slot, the younger takes over from the older: a task that waits
-/// starts when nothing of the slot is up any more, and one that is up ends the
-/// one before, unless that is kept for now.
+/// Hands a slot over from older tasks to the newest. A `Ready` task starts once its predecessors
+/// have stopped. Once the newest task runs, the older ones are stopped, unless `is_kept`.
 fn take_turns(draft: &mut Draft<'_>, slot: &Slot<'_>, is_kept: bool) {
     let world = draft.world;
     let Some((newest, older)) = slot.live.split_last() else {
@@ -308,12 +308,12 @@ fn take_turns(draft: &mut Draft<'_>, slot: &Slot<'_>, is_kept: bool) {
             .last()
             .is_some_and(|old| old.revision == newest.revision && !world.is_displaced(old));
     if has_no_reason {
-        // The node is no longer drained: nothing needs to take over.
+        // The node is no longer drained, so the replacement is not needed.
         draft.end(newest, TaskState::Remove);
         return;
     }
-    // An older one that is not told to stop is to be overlapped with. What a lost
-    // node still runs is seen when that is back.
+    // An older task that was not stopped is meant to overlap. A task on a down node waits, because
+    // what still runs there is unknown until the node returns.
     let is_free = slot.stopping.is_empty()
         && !older.iter().any(|of| draft.ended.contains(&of.id))
         && !world.is_lost(newest);

@@ -1,12 +1,12 @@
-//! Takes back tasks that an older version assigned beyond a node's room.
+//! Removes tasks that an older version assigned beyond a node's capacity.
 //!
-//! Invariant: only tasks that the node has not accepted are taken back. The next
-//! pass creates them again, and they stay pending.
+//! Invariant: only tasks that the node has not accepted are removed. The next pass creates them
+//! again, and they stay pending.
 
 use super::*;
 use crate::limits::{NodeRoom, weight};
 
-/// Returns the changes that bring a node that has just reported within its room.
+/// Returns the changes that bring a node that has just reported within its capacity.
 pub(super) fn plan(world: World<'_>, id: &NodeId) -> Vec<Change> {
     let state = world.state;
     let Some(node) = state.node(id).filter(|_| world.reaches.of(id) == Reach::Up) else {

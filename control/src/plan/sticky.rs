@@ -1,15 +1,15 @@
-//! Tasks that stay with their volumes: one that replaces another goes to the
-//! node where that was, for as long as the cluster has that node.
+//! Sticky scheduling: a replacement task goes to its predecessor's node, which holds the volumes,
+//! as long as that node is in the cluster.
 //!
-//! Where a slot is at home is what its latest assignment says, so that one is
-//! kept when it is over, also when the service is scaled down and up again.
+//! A slot's latest assignment records this home node. It is therefore kept after it ends, even if
+//! the service is scaled down and up again.
 
 use super::load::Loads;
 use super::require::{Misses, Requirement, explain};
 use super::schedule::{Waiting, give};
 use super::*;
 
-/// Places what has a home; returns the rest.
+/// Schedules the assignments whose slot has a home node, and returns the rest.
 pub(super) fn place(
     draft: &mut Draft<'_>,
     loads: &mut Loads<'_>,
@@ -52,7 +52,7 @@ pub(super) fn place(
     rest
 }
 
-/// The latest assignment of each slot that had a node.
+/// Returns the latest assignment of each slot that satisfies `is_home`.
 pub(super) fn homes<'a>(world: World<'a>, service: &ServiceId) -> BTreeMap<u64, &'a Assignment> {
     let mut homes: BTreeMap<u64, &Assignment> = BTreeMap::new();
     let placed = world.state.assignments_of(service);
@@ -65,12 +65,12 @@ pub(super) fn homes<'a>(world: World<'a>, service: &ServiceId) -> BTreeMap<u64, 
     homes
 }
 
-/// It may have left something there: it has a node that is still known, and is
-/// not known never to have run.
+/// Returns true if the task may have left data on its node: the node still exists and the task may
+/// have run.
 pub(super) fn is_home(world: World<'_>, assignment: &Assignment) -> bool {
     let node = assignment.node.as_ref();
     let has_run = world.seen(assignment).is_none_or(|seen| {
-        // Of many attempts the first ones are forgotten.
+        // The node may have discarded the earliest attempts.
         let is_whole = seen.attempts.first().is_some_and(|of| of.number == 1);
         !is_whole || seen.attempts.iter().any(Attempt::may_have_run)
     });

@@ -1,4 +1,4 @@
-//! Who gets which address: nobody has another's, and who lacks one says so.
+//! Tests of address allocation: addresses are unique, and a task without one reports why.
 
 use super::*;
 use std::net::IpAddr;
@@ -39,8 +39,8 @@ pub(super) fn attach(spec: &mut ServiceSpec, networks: &[&str]) {
     spec.task_template.networks = attachments.collect();
 }
 
-/// No two owners in the tables share an address, every address is one of its
-/// network, and whoever is to have one has it.
+/// Asserts that no two owners share an address, that no owner has a gateway's address, and that
+/// every scheduled task has its addresses.
 pub(super) fn check(stage: &Stage) {
     let state = &stage.state;
     let mut owners: BTreeMap<(NetworkId, IpAddr), String> = BTreeMap::new();
@@ -135,7 +135,7 @@ fn services_and_tasks_have_addresses_on_their_networks() {
         assert_eq!(node.addresses.len(), 1);
         assert_eq!(node.addresses[0].network.as_str(), "ingress");
     }
-    // Another network instead, and no ports.
+    // Switch to another network and remove the ports.
     put(&mut stage, overlay("other", &[("10.0.2.0/24", "10.0.2.1")]));
     stage.publish("web", Vec::new());
     stage.update("web", |spec| attach(spec, &["other"]));
@@ -153,7 +153,7 @@ fn services_and_tasks_have_addresses_on_their_networks() {
 }
 
 #[test]
-fn addresses_are_of_the_range_and_not_those_kept_for_others() {
+fn addresses_come_from_the_ip_range_and_skip_auxiliary_ones() {
     let mut stage = Stage::new(1);
     let mut network = overlay("net", &[("10.0.1.0/24", "10.0.1.1")]);
     let config = &mut network.spec.ipam.config[0];
@@ -177,7 +177,7 @@ fn addresses_are_of_the_range_and_not_those_kept_for_others() {
 }
 
 #[test]
-fn a_task_waits_for_an_address_and_says_so() {
+fn a_task_without_an_address_stays_pending_with_a_reason() {
     let mut stage = Stage::new(1);
     // Six addresses: one is the gateway's, one the service's.
     put(&mut stage, overlay("small", &[("10.0.1.0/29", "10.0.1.1")]));
@@ -193,7 +193,7 @@ fn a_task_waits_for_an_address_and_says_so() {
     stage.update("web", |spec| spec.mode = replicas(3));
     stage.settle();
     assert!(stage.pending.is_empty());
-    // What is over is kept to be looked at, and gives its address to who waits.
+    // Ended tasks stay in the history but release their addresses to pending tasks.
     for image in ["two", "three", "four"] {
         stage.update("web", |spec| {
             spec.task_template.container_spec.image = image.into();
@@ -209,9 +209,9 @@ fn a_task_waits_for_an_address_and_says_so() {
 }
 
 #[test]
-fn a_swarm_that_outgrows_its_ingress_network_is_told_the_way_out() {
+fn an_exhausted_ingress_network_suggests_a_larger_subnet() {
     let mut stage = Stage::new(6);
-    // Six addresses: one is the gateway's, the others are nodes'.
+    // Six addresses: one for the gateway and the rest for nodes.
     let mut ingress = overlay("ingress", &[("10.0.0.0/29", "10.0.0.1")]);
     ingress.spec.ingress = true;
     put(&mut stage, ingress);
@@ -228,8 +228,8 @@ fn a_swarm_that_outgrows_its_ingress_network_is_told_the_way_out() {
     assert!(stage.why().ends_with(way), "{}", stage.why());
 }
 
-/// Who was on a node that is lost may run there yet, and has its addresses; a
-/// node that is removed for good holds none.
+/// Tasks on a down node may still be running, so they keep their addresses. Removing the node frees
+/// them.
 #[test]
 fn a_removed_nodes_tasks_hold_no_addresses() {
     let mut stage = Stage::new(2);
@@ -256,7 +256,7 @@ fn a_removed_nodes_tasks_hold_no_addresses() {
 }
 
 #[test]
-fn an_address_is_used_again_late() {
+fn a_released_address_is_not_reused_immediately() {
     let mut stage = Stage::new(1);
     put(&mut stage, overlay("net", &[("10.0.1.0/27", "10.0.1.1")]));
     let mut last: Vec<IpAddr> = Vec::new();
@@ -274,7 +274,7 @@ fn an_address_is_used_again_late() {
 }
 
 #[test]
-fn a_chosen_address_is_had_when_it_is_free() {
+fn a_fixed_address_is_assigned_once_it_is_free() {
     let mut stage = Stage::new(1);
     put(&mut stage, overlay("net", &[("10.0.1.0/24", "10.0.1.1")]));
     let chosen = |spec: &mut ServiceSpec| {
@@ -288,7 +288,7 @@ fn a_chosen_address_is_had_when_it_is_free() {
         stage.live("web")[0].addresses[0].ip.to_string(),
         "10.0.1.50"
     );
-    // Its successor has it once the one before is over.
+    // The successor gets the address once its predecessor has stopped.
     stage.update("web", |spec| {
         spec.task_template.container_spec.image = "two".into()
     });

@@ -1,8 +1,8 @@
-//! Autopilot: nodes are promoted and demoted so that N managers live.
+//! Tests of autopilot, which promotes and demotes nodes to keep N managers alive.
 
 use super::*;
 
-/// Nodes of which the first `managers` are managers, and the first leads.
+/// Builds a cluster in which the first `managers` nodes are managers and node 1 is the leader.
 fn stage(nodes: usize, managers: usize, wanted: &str) -> Stage {
     let mut stage = Stage::new(nodes);
     for number in 1..=managers {
@@ -25,8 +25,8 @@ impl Stage {
         managers.map(|(_, number)| number).collect()
     }
 
-    /// The quorum takes in what is wanted, time passes. Returns who manages
-    /// after each change.
+    /// Plans, applies role changes to Raft and advances time until nothing is due. Returns the
+    /// managers after each change.
     fn pilot(&mut self) -> Vec<Vec<usize>> {
         let mut history = Vec::new();
         for _ in 0..40 {
@@ -54,11 +54,11 @@ impl Stage {
 }
 
 #[test]
-fn steady_nodes_are_promoted_one_after_the_other() {
+fn stable_nodes_are_promoted_one_at_a_time() {
     let mut stage = stage(6, 1, "3");
     stage.label(2, "skep.autopilot", "false");
     stage.drain(&[3]);
-    // Number 4 has fallen already, 5 and 6 have not.
+    // Node 4 has had an outage. Nodes 5 and 6 have not.
     stage.reach(4, Reach::Down);
     stage.reach(4, Reach::Up);
     assert_eq!(stage.plan().0, 0, "nobody is up for long");
@@ -67,7 +67,7 @@ fn steady_nodes_are_promoted_one_after_the_other() {
 }
 
 #[test]
-fn nothing_is_done_while_a_change_is_under_way() {
+fn no_role_changes_while_another_is_in_progress() {
     let mut stage = stage(4, 1, "3");
     stage.now = stage.now.plus(60_000);
     stage.plan();
@@ -78,7 +78,7 @@ fn nothing_is_done_while_a_change_is_under_way() {
 }
 
 #[test]
-fn who_dies_before_it_has_a_vote_holds_up_nobody() {
+fn a_node_that_dies_before_joining_raft_does_not_block_promotion() {
     let mut stage = stage(4, 1, "3");
     stage.now = stage.now.plus(60_000);
     stage.plan();
@@ -94,13 +94,13 @@ fn who_dies_before_it_has_a_vote_holds_up_nobody() {
 }
 
 #[test]
-fn a_dead_manager_is_replaced_first_and_demoted_then() {
+fn a_dead_manager_is_replaced_before_it_is_demoted() {
     let mut stage = stage(5, 3, "3");
     stage.now = stage.now.plus(60_000);
     stage.reach(2, Reach::Down);
     let wanted: [&[usize]; 2] = [&[1, 2, 3, 4], &[1, 3, 4]];
     assert_eq!(stage.pilot(), wanted);
-    // A board that only starts anew is waited for.
+    // A node that only reboots is not replaced.
     stage.reach(3, Reach::Down);
     stage.now = stage.now.plus(90_000);
     stage.plan();
@@ -109,13 +109,13 @@ fn a_dead_manager_is_replaced_first_and_demoted_then() {
 }
 
 #[test]
-fn too_many_managers_become_fewer_and_never_too_few_for_a_quorum() {
+fn surplus_managers_are_demoted_without_losing_quorum() {
     let mut five = stage(5, 5, "3");
     five.reach(4, Reach::Down);
     five.reach(4, Reach::Up);
     let wanted: [&[usize]; 2] = [&[1, 2, 3, 5], &[1, 2, 3]];
     assert_eq!(five.pilot(), wanted, "who fell goes first");
-    // Without anyone to promote nobody is given up while it would matter.
+    // With no node to promote, no manager is demoted while a majority is down.
     let mut two = stage(3, 3, "1");
     two.reach(2, Reach::Down);
     two.reach(3, Reach::Down);
