@@ -1,5 +1,5 @@
-//! Who somebody is to a registry: what Docker's clients send along, and the
-//! token or password that a registry's challenge asks for.
+//! Registry authentication: parses the credentials that Docker clients send, and responds to a
+//! registry's Basic or Bearer challenge.
 
 use super::http::{Answer, Asked, Client, Upload};
 use super::session::{REDIRECTS_MAX, refusal};
@@ -17,27 +17,28 @@ use hyper::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Bytes of an `X-Registry-Auth` header: identity tokens have a few thousand.
+/// Maximum size of an `X-Registry-Auth` header. Identity tokens are a few kilobytes.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// What a registry's token server knows its clients by.
+/// The OAuth client ID sent to token servers.
 const CLIENT: &str = "skep";
 
-/// A name and password, or a token that stands for them.
+/// Registry credentials: a user name and password, or a token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Login {
     pub username: String,
     pub password: String,
-    /// Base64 of `NAME:PASSWORD`: an older way to say both.
+    /// Base64 of `NAME:PASSWORD`, the legacy form of both fields.
     pub auth: String,
     pub serveraddress: String,
-    /// Buys access tokens; a token server gave it in place of a password.
+    /// A refresh token, issued by a token server in place of a password and exchanged for access
+    /// tokens.
     pub identitytoken: String,
-    /// An access token itself.
+    /// An access token that is sent to the registry as is.
     pub registrytoken: String,
 }
 
-/// Secrets are in no log.
+/// Omits the secrets, to keep them out of logs.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Login({} at {})", self.username, self.serveraddress)
@@ -45,7 +46,7 @@ impl fmt::Debug for Login {
 }
 
 impl Login {
-    /// Reads an `X-Registry-Auth` header; `None` if it says nobody.
+    /// Parses an `X-Registry-Auth` header. Returns `None` if it contains no credentials.
     pub fn from_header(text: &str) -> Result<Option<Self>> {
         let wrong = |why: &dyn fmt::Display| {
             Error::invalid(format!("invalid X-Registry-Auth header: {why}"))
@@ -53,7 +54,7 @@ impl Login {
         if text.len() > HEADER_BYTES_MAX {
             return Err(wrong(&format_args!("more than {HEADER_BYTES_MAX} bytes")));
         }
-        // Some clients leave the padding away, and some use the other alphabet.
+        // Some clients omit the padding, and some use standard instead of URL-safe base64.
         let text = text.trim_end_matches('=').replace('+', "-");
         let json = URL_SAFE_NO_PAD.decode(text.replace('/', "_"));
         let json = json.map_err(|e| wrong(&e))?;
@@ -65,27 +66,27 @@ impl Login {
         Ok((!login.is_empty()).then_some(login))
     }
 
-    /// As a header's value.
+    /// Encodes the credentials as an `X-Registry-Auth` header value.
     #[must_use]
     pub fn to_header(&self) -> String {
         let json = serde_json::to_vec(self).unwrap_or_default();
         URL_SAFE.encode(json)
     }
 
-    /// Takes name and password out of `auth`.
+    /// Decodes `auth` into `username` and `password`.
     pub fn open(&mut self) {
         let pair = STANDARD.decode(&self.auth).ok();
         let pair = pair.and_then(|pair| String::from_utf8(pair).ok());
         if let Some((name, password)) = pair.as_deref().and_then(|pair| pair.split_once(':')) {
-            // What was padded with zeros once.
+            // Strip legacy NUL padding.
             let password = password.trim_end_matches('\0');
             (self.username, self.password) = (name.to_owned(), password.to_owned());
             self.auth.clear();
         }
     }
 
-    /// The registry that it is for, as names of images say it; empty where the
-    /// client did not.
+    /// Returns the registry that the credentials are for, as written in image names. Empty if the
+    /// client specified none.
     pub(super) fn registry(&self) -> &str {
         let address = self.serveraddress.as_str();
         let address = address.split_once("://").map_or(address, |(_, rest)| rest);
@@ -95,8 +96,8 @@ impl Login {
         }
     }
 
-    /// Whether a registry, by its [`crate::Reference::domain`], may see it: no
-    /// other one than it is for.
+    /// Returns true if the credentials may be sent to the registry with this
+    /// [`crate::Reference::domain`]: they are for that registry or specify none.
     #[must_use]
     pub fn is_for(&self, domain: &str) -> bool {
         let registry = self.registry();
@@ -119,7 +120,7 @@ impl Login {
     }
 }
 
-/// What a registry asks of who wants something.
+/// A parsed `WWW-Authenticate` challenge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Challenge {
     is_bearer: bool,
@@ -127,7 +128,7 @@ struct Challenge {
     service: String,
 }
 
-/// `Bearer realm="…",service="…"` or `Basic realm="…"`.
+/// Parses `Bearer realm="…",service="…"` or `Basic realm="…"`.
 fn challenge(header: &str) -> Challenge {
     let (scheme, mut rest) = header.split_once(' ').unwrap_or((header, ""));
     let mut found = Challenge {
@@ -150,7 +151,7 @@ fn challenge(header: &str) -> Challenge {
     found
 }
 
-/// What a token server says.
+/// A token server's response.
 #[derive(Deserialize)]
 #[serde(default)]
 #[derive(Default)]
@@ -159,8 +160,8 @@ struct Token {
     access_token: String,
 }
 
-/// The `Authorization` that a refusal asks for; `None`: it asks for a login,
-/// and there is none.
+/// Returns the `Authorization` header for a 401 response, fetching a token if necessary. Returns
+/// `None` if the challenge is Basic and there are no credentials.
 pub(super) fn answer(
     refused: &Answer,
     login: Option<&Login>,
@@ -262,7 +263,7 @@ fn ask_token_server(
     Err(Error::internal(message))
 }
 
-/// Fields as a query or a form has them.
+/// URL-encodes fields for a query string or a form body.
 fn form(fields: &[(&str, &str)]) -> String {
     let pairs = fields
         .iter()
@@ -285,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_are_read() {
+    fn parses_bearer_and_basic_challenges() {
         let text = r#"Bearer realm="https://a.io/t?x=1,2",service="a.io",scope="x:y:pull,push""#;
         let read = challenge(text);
         assert!(read.is_bearer && read.service == "a.io");
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn logins_are_read_as_clients_write_them() {
+    fn parses_registry_auth_headers_of_different_clients() {
         let login = Login {
             username: "ann".into(),
             password: "a?>b".into(),
@@ -327,7 +328,7 @@ mod tests {
         assert_eq!(Login::from_header(&header).unwrap(), Some(login.clone()));
         let bare = header.trim_end_matches('=');
         assert_eq!(Login::from_header(bare).unwrap(), Some(login.clone()));
-        // `{}`, as the client sends where it knows nobody; docker-py's null.
+        // `{}`, which the Docker client sends without credentials, and docker-py's empty value.
         for nobody in ["e30=", "e30", ""] {
             assert_eq!(Login::from_header(nobody).unwrap(), None);
         }

@@ -1,15 +1,15 @@
-//! Registries, by OCI's distribution protocol: images come and go. Blocking
-//! calls; nobody is asked unless one of them is made.
+//! Registry client for the OCI distribution protocol. All calls block, and there is no
+//! background traffic.
 //!
-//! | module | owns |
+//! | module | responsibility |
 //! |---|---|
-//! | `http`, `dial`, `proxy`, `url` | one request, and its connection |
+//! | `http`, `dial`, `proxy`, `url` | a single request and its connection |
 //! | `trust` | TLS: trusted CAs and client certificates |
 //! | `cache` | recent manifests |
-//! | `login` | who somebody is, and what a registry's challenge asks for |
-//! | `session` | one repository of one registry: documents and blobs |
-//! | `pull`, `push` | whole images between a session and the store |
-//! | `source` | a bundle is made of what registries have |
+//! | `login` | credentials and authentication challenges |
+//! | `session` | manifest and blob requests to one repository |
+//! | `pull`, `push` | transfers of images between a session and the store |
+//! | `source` | registries as an image source for bundles |
 
 mod cache;
 mod dial;
@@ -45,14 +45,14 @@ use trust::Trust;
 
 /// The host behind `docker.io`.
 const HUB: &str = "registry-1.docker.io";
-/// What Docker's clients call it when they log in.
+/// Docker Hub's host name in the credentials that Docker clients send.
 const HUB_LOGIN: &str = "index.docker.io";
-/// Where Docker keeps the authorities of single registries.
+/// Docker's directory of per-registry CA and client certificates.
 const CERTIFICATES: &str = "/etc/docker/certs.d";
 
 /// Timeout for each step of a request in a pull or push.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The same for resolving a tag, which a service can do without. It covers one
+/// Shorter timeout for resolving a tag, which is optional for a service. It covers one
 /// retransmission of a DNS query.
 const SHORT_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -61,9 +61,9 @@ const SHORT_PATIENCE: Duration = Duration::from_secs(5);
 #[non_exhaustive]
 pub struct Failure {
     pub error: Error,
-    /// No registry responded: there was no name, no connection, or a timeout.
+    /// No registry responded: the DNS lookup or the connection failed, or the request timed out.
     pub is_unreachable: bool,
-    /// How long the registry asked to be left alone.
+    /// The registry's `Retry-After` delay.
     pub retry_after: Option<Duration>,
 }
 
@@ -83,12 +83,12 @@ impl From<Failure> for Error {
     }
 }
 
-/// How registries are reached: what dockerd has flags for.
+/// Registry access settings, corresponding to dockerd's flags.
 #[derive(Clone, Debug)]
 pub struct Registries {
-    /// Asked before `docker.io` itself: `https://HOST[:PORT]`.
+    /// Mirrors that are tried before `docker.io`, as `https://HOST[:PORT]`.
     mirrors: Vec<Uri>,
-    /// `HOST[:PORT]` or `ADDRESS/BITS`: any certificate will do, and none, too.
+    /// Registries that may use any certificate or plain HTTP, as `HOST[:PORT]` or `ADDRESS/BITS`.
     insecure: Vec<String>,
     certificates: PathBuf,
     proxies: Proxies,
@@ -107,21 +107,21 @@ impl Default for Registries {
     }
 }
 
-/// Where a repository may be found.
+/// A registry or mirror that may host a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Endpoint {
-    /// `https://HOST[:PORT][/PATH]`, without a slash at its end.
+    /// `https://HOST[:PORT][/PATH]`, without a trailing slash.
     base: String,
     is_insecure: bool,
-    /// It knows nobody's login for the registry that it stands for.
+    /// A mirror is never sent the upstream registry's credentials.
     is_mirror: bool,
 }
 
 impl Registries {
-    /// With mirrors of `docker.io` and registries that need no certificate.
+    /// Creates settings with the given `docker.io` mirrors and insecure registries.
     ///
     /// # Errors
-    /// A mirror is no address of a host.
+    /// Fails if a mirror is not a valid HTTP or HTTPS URL.
     pub fn new(mirrors: &[String], insecure: &[String]) -> Result<Self> {
         let mirrors = mirrors.iter().map(|text| mirror(text));
         Ok(Self {
@@ -146,27 +146,26 @@ impl Registries {
         }
     }
 
-    /// The proxy settings in use.
     #[must_use]
     pub fn proxies(&self) -> &Proxies {
         &self.proxies
     }
 
-    /// Mirrors, as they were given.
+    /// Returns the configured mirrors.
     pub fn mirrors(&self) -> impl Iterator<Item = String> {
         self.mirrors.iter().map(|uri| format!("{}/", base(uri)))
     }
 
-    /// Registries without certificates, as they were given.
+    /// Returns the configured insecure registries.
     #[must_use]
     pub fn insecure(&self) -> &[String] {
         &self.insecure
     }
 
-    /// Whether a login is right.
+    /// Verifies credentials with their registry.
     ///
     /// # Errors
-    /// `Unauthorized`: it is not.
+    /// Returns `Unauthorized` if the registry rejects them.
     pub fn check(&self, login: &Login) -> Result<()> {
         let host = match login.registry() {
             "" => DEFAULT_DOMAIN,
@@ -177,7 +176,7 @@ impl Registries {
         Session::open(client, self.cache.clone(), &endpoint, "", Some(login))?.check()
     }
 
-    /// Every tag that a repository has at its registry, as names.
+    /// Lists all tags of a repository in its registry, as full references.
     pub fn tags(&self, repository: &Reference, login: Option<&Login>) -> Result<Vec<Reference>> {
         let tags = self.first(repository, "pull", login, PATIENCE, |mut session| {
             session.tags(&repository.path)
@@ -256,7 +255,7 @@ impl Registries {
         }
     }
 
-    /// Docker's rule: what is on this machine, and what was named.
+    /// Applies Docker's rule: loopback addresses and explicitly listed registries are insecure.
     fn is_insecure(&self, authority: &str) -> bool {
         let host = match authority.rsplit_once(':') {
             Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
@@ -270,7 +269,7 @@ impl Registries {
     }
 }
 
-/// Whether `ADDRESS/BITS` has an address in it.
+/// Returns true if the CIDR block `ADDRESS/BITS` contains `ip`.
 fn contains(block: &str, ip: IpAddr) -> bool {
     let Some((start, bits)) = block.split_once('/') else {
         return false;
@@ -313,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_named_and_own_hosts_need_no_certificate() {
+    fn only_listed_and_loopback_hosts_are_insecure() {
         let named = ["reg.lan:5000".to_owned(), "10.1.0.0/16".to_owned()];
         let registries = Registries::new(&[], &named).unwrap();
         for (host, is_insecure) in [
@@ -334,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn mirrors_stand_before_the_hub_alone() {
+    fn mirrors_are_tried_first_and_only_for_docker_hub() {
         let mirrors = ["http://cache.lan:5000/".to_owned()];
         let registries = Registries::new(&mirrors, &[]).unwrap();
         let bases = |name: &str| -> Vec<String> {

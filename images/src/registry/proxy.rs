@@ -19,7 +19,7 @@ pub struct Proxies {
     pub except: String,
 }
 
-/// Passwords stay out of logs.
+/// Masks passwords, to keep them out of logs.
 impl fmt::Debug for Proxies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let masked = self.masked();
@@ -39,7 +39,8 @@ pub(super) struct Proxy {
 }
 
 impl Proxies {
-    /// Reads the variables of this process, in upper or else lower case.
+    /// Reads the proxy environment variables. Upper-case names take precedence over lower-case
+    /// ones.
     #[must_use]
     pub fn from_environment() -> Self {
         let read = |name: &str| {
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_proxy_has_gos_forms() {
+    fn no_proxy_accepts_the_same_forms_as_go() {
         let proxies = Proxies {
             https: "ann:p%40ss@proxy.lan:3128".into(),
             except: "Example.org, *.lan,nas:5000,10.0.0.0/8,[fd00::1]:443".into(),

@@ -1,6 +1,6 @@
-//! An image comes from a registry: the variant that is wanted, and of it what
-//! is not here. Every layer that came whole stays for the next try, and of the
-//! one that broke off what had come. The image appears at the end, or not.
+//! Pulls one variant of an image from a registry, downloading only the missing blobs. After a
+//! failure, complete and partial layers are kept for a retry. The image is committed atomically at
+//! the end.
 
 use super::{Failure, Login, PATIENCE, SHORT_PATIENCE, Session};
 use crate::{
@@ -17,59 +17,59 @@ use crate::{
 };
 use std::{collections::BTreeMap, io::Read};
 
-/// Indexes inside indexes: real ones have two levels.
+/// Maximum nesting depth of indexes. Real images have two levels.
 const NESTING_MAX: usize = 4;
 
-/// What is done with a layer.
+/// The state of a layer in a pull or push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Its turn comes.
+    /// Waiting to be transferred.
     Wait,
-    /// It is there already.
+    /// Already present at the destination.
     Exists,
-    /// Its bytes are on their way.
+    /// Being transferred.
     Move,
-    /// All of them are there.
+    /// Transfer complete.
     Moved,
-    /// It becomes a folder.
+    /// Being unpacked.
     Unpack,
-    /// It can be used.
+    /// Ready for use.
     Done,
 }
 
-/// How far a layer is, for a person.
+/// A progress report for one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transfer {
     pub step: Step,
-    /// The packed layer's digest.
+    /// The compressed layer's digest.
     pub layer: Digest,
-    /// Bytes of it so far.
+    /// Bytes processed so far.
     pub current: u64,
-    /// All its bytes.
+    /// Size of the layer in bytes.
     pub total: u64,
 }
 
-/// What a pull came to.
+/// The result of a pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulled {
-    /// What the name means to the registry: a manifest, or an index.
+    /// Digest of the manifest or index that the registry resolved the name to.
     pub target: Digest,
-    /// Something else, or nothing, had the name here before.
+    /// The name was absent locally or referred to a different image.
     pub is_new: bool,
-    /// A person had brought it before, under any name.
+    /// A user had already pulled or loaded this image, under any name.
     pub was_brought: bool,
 }
 
-/// Hears of each step; its failure ends the transfer.
+/// Progress callback. Returning an error aborts the transfer.
 pub type Progress<'a> = dyn FnMut(Transfer) -> Result<()> + 'a;
 
 impl Store {
-    /// Brings an image from its registry. Of several variants the one for
-    /// `platform`, or for this machine.
+    /// Pulls an image from its registry. Selects the variant for `platform`, or by default for this
+    /// node.
     ///
     /// # Errors
-    /// `Unauthorized` and `NotFound` are the registry's own; when it is not
-    /// reached, or the transfer breaks off for good, `Internal`.
+    /// `Unauthorized` and `NotFound` come from the registry. `Internal` means that it was
+    /// unreachable or that the transfer could not be resumed.
     pub fn pull(
         &self,
         name: &str,
@@ -80,10 +80,10 @@ impl Store {
         Ok(self.try_pull(name, platform, login, progress)?)
     }
 
-    /// As [`Store::pull`], and tells whether the registry responded.
+    /// Like [`Store::pull`], but the error also reports whether the registry responded.
     ///
     /// # Errors
-    /// As of [`Store::pull`].
+    /// Same as [`Store::pull`].
     pub fn try_pull(
         &self,
         name: &str,
@@ -107,19 +107,19 @@ impl Store {
         pulled.map_err(|failure| in_words(&name, failure))
     }
 
-    /// What a registry tells of a name. Asked when it is not here, and not for
-    /// long: an answer is good to have, no more.
+    /// Queries the registry for the descriptor and platforms of an image that is not stored
+    /// locally. Uses a short timeout, because the result is optional.
     ///
     /// # Errors
-    /// As of [`Store::pull`].
+    /// Same as [`Store::pull`].
     pub fn ask_registry(&self, name: &str, login: Option<&Login>) -> Result<Distribution> {
         Ok(self.try_ask_registry(name, login)?)
     }
 
-    /// As [`Store::ask_registry`], and tells whether the registry responded.
+    /// Like [`Store::ask_registry`], but the error also reports whether the registry responded.
     ///
     /// # Errors
-    /// As of [`Store::pull`].
+    /// Same as [`Store::pull`].
     pub fn try_ask_registry(
         &self,
         name: &str,
@@ -175,7 +175,7 @@ impl Pull<'_, '_> {
             target.annotations.insert(NAME_ANNOTATION.into(), name);
         }
         let finished = self.finish(target.clone(), &manifest, &config);
-        // Done or refused: there is no other try.
+        // No retry follows, whether this succeeded or failed.
         self.store.inner.commit(|table, _| {
             for layer in &manifest.layers {
                 table.arrived.remove(&layer.digest);
@@ -199,8 +199,8 @@ impl Pull<'_, '_> {
         self.session.manifest(&self.name.path, which, &stored)
     }
 
-    /// Stores the documents that lead to the wanted manifest. Also returns whether an
-    /// index named its platform.
+    /// Fetches and stores the documents down to the manifest for `platform`. Also returns whether
+    /// an index named its platform.
     fn variant(
         &mut self,
         mut digest: Digest,
@@ -247,7 +247,7 @@ impl Pull<'_, '_> {
     }
 
     fn layers(&mut self, manifest: &Manifest, config: &ImageConfig) -> Result<()> {
-        // Else what is here already could go to make room for the rest.
+        // Pin the existing layers, or GC could evict them to free space for the rest.
         for link in &manifest.layers {
             self.lease.pin(link.digest);
         }
@@ -273,7 +273,7 @@ impl Pull<'_, '_> {
         Ok(())
     }
 
-    /// Brings one layer, and remembers that it is here.
+    /// Downloads one layer and records its arrival in the table.
     fn layer(&mut self, link: &Descriptor) -> Result<()> {
         let (layer, total) = (link.digest, link.size);
         let (lease, session) = (&mut self.lease, &mut self.session);
@@ -293,7 +293,7 @@ impl Pull<'_, '_> {
         if !is_new {
             return Ok(());
         }
-        // The table speaks only of what has reached the disk.
+        // The table must refer only to data that is synced to disk.
         self.store.inner.sync()?;
         self.store.inner.commit(|table, _| {
             table.arrived.insert(layer);
@@ -309,7 +309,7 @@ impl Pull<'_, '_> {
         })
     }
 
-    /// Makes an image of what has come, as if it were an archive's.
+    /// Creates the image from the downloaded blobs, in the same way as for an archive.
     fn finish(
         &mut self,
         target: Descriptor,
@@ -330,7 +330,7 @@ impl Pull<'_, '_> {
         let progress = &mut *self.progress;
         let unpacked = &mut |at: crate::LoadProgress| {
             if let Some(link) = packed.get(&at.layer) {
-                // Who went away by now gets the image all the same.
+                // Finish the image even if the client has disconnected by now.
                 let _ = progress(Transfer {
                     step: Step::Unpack,
                     layer: link.digest,
@@ -347,7 +347,7 @@ impl Pull<'_, '_> {
     }
 }
 
-/// The entry for a platform, or the only one that does not say for which it is.
+/// Returns the best entry for `wanted`, or else the first entry without a platform.
 fn choose<'a>(index: &'a Index, wanted: &Platform) -> Option<&'a Descriptor> {
     let images = || index.manifests.iter().filter(|link| link.is_image());
     let ranked = images().filter_map(|link| Some((wanted.rank(link.platform.as_ref()?)?, link)));
@@ -361,7 +361,7 @@ fn no_variant(wanted: &Platform) -> Error {
     ))
 }
 
-/// The tag or digest by which a registry is asked.
+/// Returns the digest or tag to request from the registry.
 pub(super) fn which(name: &Reference) -> String {
     match (&name.digest, &name.tag) {
         (Some(digest), _) => digest.to_string(),
@@ -369,7 +369,7 @@ pub(super) fn which(name: &Reference) -> String {
     }
 }
 
-/// A registry's refusal as Docker tells it to who pulls.
+/// Rewords a registry error to match Docker's pull error messages.
 fn in_words(name: &Reference, failure: Failure) -> Failure {
     let (repository, message) = (name.familiar_repository(), &failure.error.message);
     let message = match message.split(':').next() {

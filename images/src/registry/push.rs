@@ -1,5 +1,5 @@
-//! An image goes to a registry: layers that it lacks, then the documents that
-//! speak of them, the one with the name last.
+//! Pushes an image to a registry: first the layers that it lacks, then the manifests and indexes,
+//! with the tagged one last.
 
 use super::{Login, PATIENCE, Progress, Session, Step, Transfer, http::Upload, session};
 use crate::{
@@ -13,24 +13,24 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// What a push came to.
+/// The result of a push.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pushed {
     pub tag: String,
-    /// What the tag means from now on.
+    /// Digest of the manifest or index that the tag now refers to.
     pub digest: Digest,
-    /// Bytes of that document.
+    /// Size of that document in bytes.
     pub size: u64,
 }
 
 impl Store {
-    /// Sends an image to the registry that its name says: with all variants if
-    /// all are here, else the one that this machine would run; or the one for
-    /// `platform` alone. Layers that are neither here nor there as they were packed go
-    /// unpacked, and the image gets another digest.
+    /// Pushes an image to the registry in its name. With `platform`, pushes only that variant.
+    /// Otherwise pushes all variants if all are stored locally, or else the one that this node
+    /// would run. Layers whose compressed blob is neither local nor in the registry are pushed
+    /// uncompressed, which changes the image's digest.
     ///
     /// # Errors
-    /// As of [`Store::pull`].
+    /// Same as [`Store::pull`].
     pub fn push(
         &self,
         name: &str,
@@ -51,7 +51,7 @@ impl Store {
                 _ => e,
             }
         })?;
-        // Keeps all of it while a slow registry takes its time.
+        // The lease protects the blobs from GC, however slow the registry is.
         let mut lease = Lease::new(&self.inner);
         let mut documents = documents(self, &image, platform.is_some(), &mut lease)?;
         let registries = self.registries();
@@ -76,8 +76,8 @@ impl Store {
         Ok(pushed)
     }
 
-    /// Of an image with several variants one was sent alone: the name means that
-    /// one from now on, here as there, or who pins it here finds nothing there.
+    /// Points the local tag at the single manifest that was pushed, as in the registry. Otherwise a
+    /// digest pinned from the local tag would not exist in the registry.
     fn note_pushed(&self, name: &Reference, image: &Image, documents: &[Text]) -> Result<()> {
         let Some(Text {
             digest,
@@ -112,14 +112,14 @@ impl Store {
     }
 }
 
-/// A document with its bytes.
+/// A manifest or index, raw and parsed.
 struct Text {
     digest: Digest,
     bytes: Vec<u8>,
     document: Document,
 }
 
-/// What is to be told of an image, each after what it speaks of.
+/// Returns the manifests and indexes to push, each after those that it references.
 fn documents(store: &Store, image: &Image, is_alone: bool, lease: &mut Lease) -> Result<Vec<Text>> {
     let blobs = match lock(&store.inner.state)
         .table
@@ -141,7 +141,7 @@ fn documents(store: &Store, image: &Image, is_alone: bool, lease: &mut Lease) ->
             let children = index.manifests.iter().map(|link| link.digest);
             ahead.extend(children);
             if !ahead.iter().all(|child| blobs.contains(child)) {
-                // A registry takes no index whose variants it has not got.
+                // A registry rejects an index whose manifests it lacks.
                 return Ok(vec![read(store, image.manifest)?]);
             }
         }
@@ -176,7 +176,7 @@ struct Push<'a, 'b> {
 }
 
 impl Push<'_, '_> {
-    /// Whether each layer is here or there.
+    /// Returns true if every layer is either stored locally or already in the registry.
     fn has_all(&mut self, documents: &[Text]) -> Result<bool> {
         for layer in manifests(documents).flat_map(|manifest| &manifest.layers) {
             let is_here = self.store.inner.blobs.size(&layer.digest).is_some();
@@ -206,7 +206,7 @@ impl Push<'_, '_> {
         Ok(())
     }
 
-    /// Sends a blob, unless the registry has it; says whether it was sent.
+    /// Uploads a blob unless the registry has it. Returns true if it was uploaded.
     fn blob(&mut self, link: &Descriptor, is_shown: bool) -> Result<bool> {
         if self.session.has_blob(self.path, &link.digest)? {
             return Ok(false);

@@ -1,5 +1,5 @@
-//! One repository of one registry, and who asks: documents and blobs come and
-//! go. What comes is held against its digest by who takes it.
+//! An authenticated session with one repository of a registry, for transferring manifests and
+//! blobs. The caller must verify downloaded blobs against their digests.
 
 use super::{
     Endpoint,
@@ -28,19 +28,19 @@ use std::{
     time::Duration,
 };
 
-/// Most redirects of one request, as in Go.
+/// Maximum number of redirects per request, as in Go.
 pub(super) const REDIRECTS_MAX: usize = 10;
-/// Longest `Retry-After` that a request waits out, and how often.
+/// Longest `Retry-After` delay that a request waits for, up to `RETRIES_MAX` times.
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRIES_MAX: usize = 2;
-/// Most pages of a tag list, and most bytes of all its tags.
+/// Maximum number of pages in a tag list. `TAG_BYTES_MAX` limits the total size of its tags.
 const TAG_PAGES_MAX: usize = 2000;
 const TAG_BYTES_MAX: usize = 4 << 20;
 /// The header with a manifest's digest.
 const CONTENT_DIGEST: &str = "docker-content-digest";
-/// Bytes that are shown of a refusal that is no document.
+/// Maximum bytes of a non-JSON error body to include in the message.
 const REFUSAL_BYTES_MAX: usize = 256;
-/// Manifests and indexes, OCI's and Docker's.
+/// The `Accept` header for OCI and Docker manifests and indexes.
 const DOCUMENTS: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.oci.image.manifest.v1+json, \
@@ -52,17 +52,17 @@ pub(super) struct Session {
     client: Rc<Client>,
     cache: ManifestCache,
     login: Option<Login>,
-    /// What a token is to allow: `repository:team/app:pull`.
+    /// The token scope, such as `repository:team/app:pull`.
     scope: String,
-    /// The `Authorization` header for each origin that asked for one.
+    /// The `Authorization` header for each origin that sent a challenge.
     authorizations: BTreeMap<String, String>,
-    /// Origins that may ask for the login: the registry, and where `/v2/` redirects.
-    /// Blob storage is not among them.
+    /// Origins that may receive the credentials: the registry and the target of its `/v2/`
+    /// redirect. Blob storage is excluded.
     own: Vec<String>,
 }
 
 impl Session {
-    /// Finds out whether the registry speaks TLS, and authenticates.
+    /// Detects whether the registry uses TLS, and authenticates.
     pub(super) fn open(
         client: Rc<Client>,
         cache: ManifestCache,
@@ -86,7 +86,7 @@ impl Session {
                     && plain != session.base
                     && session.client.contact.get() != Contact::Answered =>
             {
-                // It may not speak TLS at all.
+                // The registry may not support TLS at all.
                 session.base = plain;
                 session.ping()?
             }
@@ -103,7 +103,7 @@ impl Session {
         Ok(session)
     }
 
-    /// Requests `/v2/`, and notes where that leads.
+    /// Requests `/v2/` and records the origins that may receive the credentials.
     fn ping(&mut self) -> Result<Answer> {
         let first = self.url("/v2/")?;
         let answer = self.follow(&Method::GET, first.clone(), &[], &[], false)?;
@@ -126,7 +126,7 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the registry takes the login.
+    /// Checks that the registry accepts the credentials.
     pub(super) fn check(&mut self) -> Result<()> {
         let answer = self.ping()?;
         match answer.status() {
@@ -155,7 +155,8 @@ impl Session {
         if head.retry_after().is_some() {
             return Err(self.refusal(head));
         }
-        // After any other failure the GET tells the reason, or the registry lacks HEAD.
+        // After any other failure, the GET reports the reason, or succeeds if the registry does not
+        // support HEAD.
         let digest = which
             .parse()
             .or_else(|_| head.header(CONTENT_DIGEST).parse());
@@ -213,14 +214,14 @@ impl Session {
         Err(Error::invalid(message))
     }
 
-    /// A blob's bytes from one on.
+    /// Requests a blob, starting at byte offset `from`.
     pub(super) fn blob(&mut self, path: &str, digest: &Digest, from: u64) -> Result<Answer> {
         let url = self.url(&format!("/v2/{path}/blobs/{digest}"))?;
         let range = [(RANGE, format!("bytes={from}-"))];
         let is_whole = from == 0;
         let mut answer = self.get(url, if is_whole { &[] } else { &range })?;
         if !is_whole && answer.status() != StatusCode::PARTIAL_CONTENT {
-            // It knows no ranges: what is here already comes again.
+            // The registry ignored the range, so skip the bytes that are already stored.
             io::copy(&mut (&mut answer).take(from), &mut io::sink())?;
         }
         Ok(answer)
@@ -235,7 +236,7 @@ impl Session {
         }
     }
 
-    /// Sends a blob; `sent` hears how many bytes of it are on their way.
+    /// Uploads a blob. `sent` receives the number of bytes sent so far.
     pub(super) fn put_blob(
         &mut self,
         path: &str,
@@ -256,7 +257,7 @@ impl Session {
         self.successful(answer).map(drop)
     }
 
-    /// Sends a document under a tag or its digest.
+    /// Uploads a manifest or index under a tag or its digest.
     pub(super) fn put_manifest(
         &mut self,
         path: &str,
@@ -354,12 +355,12 @@ struct Tags {
     tags: Vec<String>,
 }
 
-/// What a registry says of a refusal.
+/// A registry's JSON error body.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Refusal {
     errors: Vec<Reason>,
-    /// Docker's own token server.
+    /// Used by Docker's own token server.
     details: String,
 }
 
@@ -382,10 +383,10 @@ pub(super) fn refusal(client: &Client, answer: Answer) -> Error {
     error
 }
 
-/// Words a failed response as Docker does: `manifest unknown: …`.
+/// Formats a failed response as Docker does: `manifest unknown: …`.
 fn error_of(answer: Answer) -> Error {
     let status = answer.status();
-    // RFC 6750: known, but not allowed to; or the thing is not there at all.
+    // RFC 6750: authenticated but not authorized. The repository may also not exist.
     if answer
         .header(WWW_AUTHENTICATE)
         .contains("insufficient_scope")
@@ -423,7 +424,7 @@ fn error_of(answer: Answer) -> Error {
     Error { kind, message }
 }
 
-/// The type that a document says it has, or the one that its content shows.
+/// Returns the document's declared media type, or the OCI default for its kind if it declares none.
 pub(super) fn document_type(said: &str, is_index: bool) -> &str {
     match (said, is_index) {
         ("", true) => OCI_INDEX,

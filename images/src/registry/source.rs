@@ -1,4 +1,5 @@
-//! Registries as a source of bundles: nothing is kept but the documents.
+//! Registries as an image source for bundles. Only manifests and indexes are cached; other blobs
+//! are streamed.
 
 use super::{Login, PATIENCE, Registries, Session, pull::which};
 use crate::{
@@ -14,28 +15,28 @@ use std::{
     io::{self, Read},
 };
 
-/// Every registry that an image's name may say.
+/// An image source that queries the registry in each image's name.
 pub struct Remote<'a> {
     registries: Registries,
-    /// Who asks, by the registry's name in an image's.
+    /// Returns the credentials for a registry domain.
     login: &'a dyn Fn(&str) -> Option<Login>,
     known: RefCell<Known>,
 }
 
-/// What was asked so far.
+/// The state collected by earlier requests.
 #[derive(Default)]
 struct Known {
-    /// Each with its repository's path.
+    /// Open sessions, each with its repository path.
     sessions: Vec<(Session, String)>,
     places: BTreeMap<Digest, Place>,
 }
 
-/// Where a blob is to be had.
+/// Where to get a blob.
 #[derive(Clone)]
 enum Place {
-    /// It was asked for already.
+    /// A document that has already been fetched.
     Here(Vec<u8>),
-    /// A manifest or index of that session's.
+    /// A manifest or index, available from the session with this index.
     Document(usize),
     Blob(usize),
 }
@@ -51,7 +52,7 @@ impl<'a> Remote<'a> {
 }
 
 impl Known {
-    /// Remembers a document, and where what it speaks of is.
+    /// Caches a document and records which session serves the blobs that it references.
     fn note(&mut self, number: usize, digest: Digest, text: Vec<u8>) -> Result<()> {
         let (links, is_index) = match Document::parse(&text)? {
             Document::Index(index) => (index.manifests, true),

@@ -1,6 +1,5 @@
-//! Whose certificates registries may have: those that this host believes, and
-//! for one registry those that Docker keeps for it. No list of authorities is
-//! in the program: it would be as old as the program is.
+//! TLS trust for registries: the host's CAs, plus each registry's own CAs from Docker's `certs.d`.
+//! No CA list is built in, because it would go stale along with the binary.
 
 use super::url;
 use crate::digest::Digest;
@@ -22,7 +21,7 @@ use std::{
     sync::Arc,
 };
 
-/// Where distributions keep the authorities that a host believes, in one file.
+/// Paths of the system CA bundle on common distributions.
 const BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -30,13 +29,13 @@ const BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// How the other end of a connection is judged.
+/// Builds and caches the TLS client configuration for each server.
 pub(super) struct Trust {
-    /// A folder a registry, as `/etc/docker/certs.d` has them.
+    /// Has one subdirectory per registry, like `/etc/docker/certs.d`.
     folder: PathBuf,
-    /// Nothing is asked of it: the user said so.
+    /// Skips certificate verification, because the registry is configured as insecure.
     anybody: bool,
-    /// By the registry that each is for: reading them takes its time.
+    /// Cached by `HOST[:PORT]`, because loading certificates is slow.
     configs: RefCell<BTreeMap<String, Arc<ClientConfig>>>,
 }
 
@@ -58,7 +57,7 @@ impl Trust {
         trust
     }
 
-    /// What a connection to `HOST[:PORT]` is made with.
+    /// Returns the TLS configuration for `HOST[:PORT]`.
     pub(super) fn config(&self, authority: &str) -> Result<Arc<ClientConfig>> {
         if let Some(known) = self.configs.borrow().get(authority) {
             return Ok(Arc::clone(known));
@@ -110,7 +109,7 @@ impl Trust {
 
     /// Lists the files with an extension in the registry's directory, sorted.
     fn files(&self, authority: &str, extension: &str) -> Vec<PathBuf> {
-        // An authority has no slash.
+        // A URL authority contains no slash.
         let entries = fs::read_dir(self.folder.join(authority));
         let paths = entries.into_iter().flatten().flatten().map(|of| of.path());
         let has_extension = |path: &PathBuf| path.extension().is_some_and(|end| end == extension);
@@ -120,7 +119,7 @@ impl Trust {
     }
 }
 
-/// The file of the authorities that this host believes, if it has one.
+/// Returns the path of the host's CA bundle, if it has one.
 pub fn host_authorities() -> Option<PathBuf> {
     let said = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
     let known = || {
@@ -130,7 +129,7 @@ pub fn host_authorities() -> Option<PathBuf> {
     said.map(PathBuf::from).or_else(known)
 }
 
-/// For who asks nothing of the other end's certificate.
+/// Returns an insecure verifier that accepts any server certificate.
 pub fn anybody() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier {
         provider: ring::default_provider(),
@@ -152,7 +151,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 #[derive(Debug)]
 struct Roots {
     store: RootCertStore,
-    /// Of each, to recognise a server that presents one of them as its own.
+    /// The certificates' digests, to recognise a server that presents one of them as its own.
     digests: BTreeSet<Digest>,
 }
 
@@ -167,8 +166,8 @@ impl Roots {
     }
 }
 
-/// Whether webpki refused a certificate only for its place in a chain. It checks the
-/// validity period before that.
+/// Returns true if webpki rejected a certificate only because of its issuer or its CA flag. webpki
+/// checks the validity period before these.
 fn is_chain_error(error: &rustls::Error) -> bool {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,
@@ -182,7 +181,7 @@ fn is_chain_error(error: &rustls::Error) -> bool {
     }
 }
 
-/// Why a connection was not made, in Docker's words where they are known.
+/// Converts a TLS failure to an error, with Docker's message where one is known.
 pub(super) fn refused(e: &io::Error) -> Error {
     let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     let why = match inner {

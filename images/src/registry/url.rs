@@ -12,7 +12,7 @@ pub(super) fn is_tls(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
-/// The host, without the brackets of an IPv6 address.
+/// Returns the host, without the brackets of an IPv6 address.
 pub(super) fn host(url: &Uri) -> &str {
     url.host().unwrap_or_default().trim_matches(['[', ']'])
 }
@@ -21,12 +21,12 @@ pub(super) fn port(url: &Uri) -> u16 {
     url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 })
 }
 
-/// `HOST[:PORT]`, as written.
+/// Returns `HOST[:PORT]` as written.
 pub(super) fn authority(url: &Uri) -> &str {
     url.authority().map_or("", |authority| authority.as_str())
 }
 
-/// Scheme, host and port: the scope of a credential.
+/// Returns the scheme, host and port, which form the scope of a credential.
 pub(super) fn origin(url: &Uri) -> String {
     let scheme = url.scheme_str().unwrap_or_default();
     format!(

@@ -1,5 +1,5 @@
-//! An open blob: a file of its own, or the folder that a layer became and its husk.
-//! Who reads it need not know which.
+//! An open blob. It is backed either by its own file, or by an unpacked layer directory plus its
+//! tar-split metadata (`Husk`). Readers see no difference.
 
 use crate::{
     digest::{Digest, Hasher},
@@ -13,11 +13,11 @@ use std::{
     path::PathBuf,
 };
 
-/// A blob's bytes, from their start and from anywhere.
+/// A blob reader that supports sequential and positional reads.
 pub struct Blob {
     bytes: Bytes,
     size: u64,
-    /// How far it was read from its start.
+    /// Byte offset of the next sequential read.
     at: u64,
 }
 
@@ -29,9 +29,9 @@ enum Bytes {
 struct Remade {
     digest: Digest,
     husk: Husk,
-    /// The husk's.
+    /// Path of the tar-split metadata file.
     path: PathBuf,
-    /// Of what was read from the start on.
+    /// Hashes the bytes read sequentially so far.
     hasher: Hasher,
 }
 
@@ -45,7 +45,7 @@ impl Blob {
         })
     }
 
-    /// `path` is the husk's file.
+    /// Opens a blob that is rebuilt from an unpacked layer. `path` is the tar-split metadata file.
     pub(super) fn remade(digest: Digest, husk: Husk, path: PathBuf) -> Self {
         let size = husk.size();
         let remade = Remade {
@@ -61,12 +61,12 @@ impl Blob {
         }
     }
 
-    /// How many bytes it has.
+    /// Returns the size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    /// The same, not read yet.
+    /// Resets the read position to the start.
     pub(super) fn rewound(mut self) -> Self {
         self.at = 0;
         if let Bytes::Remade(remade) = &mut self.bytes {
@@ -75,7 +75,7 @@ impl Blob {
         self
     }
 
-    /// Reads bytes from anywhere. Whether they are right is for who has a digest.
+    /// Reads at byte offset `at`. The data is not verified against the digest.
     pub(crate) fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
         match &self.bytes {
             Bytes::Packed(file) => file.read_at(buf, at),
@@ -86,7 +86,7 @@ impl Blob {
         }
     }
 
-    /// Reads as many bytes as were asked for.
+    /// Fills `buf` from byte offset `at`.
     pub(crate) fn read_exact_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
         let mut count = 0;
         while count < buf.len() {
@@ -101,8 +101,8 @@ impl Blob {
 }
 
 impl Read for Blob {
-    /// Of files that changed since, the last bytes are an error: nobody takes them
-    /// for the blob.
+    /// Reads sequentially. If the unpacked files have changed, the last read fails, so that corrupt
+    /// data is never accepted as the blob.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = self.read_at(buf, self.at)?;
         self.at += count as u64;
@@ -117,9 +117,9 @@ impl Read for Blob {
 }
 
 impl Remade {
-    /// The folder is not what it was: without a husk the blob is missing, and comes
-    /// again. Not if its image went while this was read: when that is back, the husk
-    /// is another one's, and all there is.
+    /// Handles a modified layer directory by deleting its tar-split metadata, so that the blob
+    /// counts as missing and is fetched again. Deletes nothing if the image was removed during the
+    /// read: the file at that path may then belong to a reloaded image and be its only copy.
     fn forget(&self) -> io::Error {
         if !self.husk.is_at(&self.path) {
             let name = Blobs::name(&self.digest);

@@ -1,7 +1,7 @@
-//! Blobs on disk: `blobs/sha256/<hex>`, each written under another name
-//! first and renamed when its digest is known and, where one was promised,
-//! right. A name in the folder therefore tells what is in the file. Plain layers
-//! go from there once they are unpacked, and are made again for who reads them.
+//! The content-addressed blob store, `blobs/sha256/<hex>`. A blob is written to a temporary file
+//! and renamed once its digest is computed and matches the expected one, if any. Every file name is
+//! therefore the digest of its content. Uncompressed layers are deleted once unpacked, and are
+//! rebuilt from their directories when read.
 
 use crate::{
     compression::Compression,
@@ -27,28 +27,28 @@ use std::{
 pub(crate) struct Blobs {
     folder: PathBuf,
     drafts: PathBuf,
-    /// Blobs of which parts are here, for another try.
+    /// Directory of partly downloaded blobs, kept for a retry.
     partial: PathBuf,
     pub(crate) husks: Husks,
     serial: AtomicU64,
 }
 
-/// A blob's name and length.
+/// A blob's digest and size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) digest: Digest,
-    /// Bytes.
+    /// Size in bytes.
     pub(crate) size: u64,
 }
 
 impl Blobs {
-    /// Opens the folders and throws unfinished writes away, where it can.
+    /// Creates the directories if needed, and deletes unfinished writes where possible.
     pub(crate) fn open(root: &Path, is_read_only: bool) -> Result<Self> {
         let folder = root.join("blobs/sha256");
         let drafts = root.join("blobs/ingest");
         make_folder(&folder)?;
         make_folder(&drafts)?;
-        // Emptied, not recreated: a full disk may not give the freed block back.
+        // Empty the directory instead of recreating it, which could fail on a full disk.
         for draft in fs::read_dir(&drafts).into_iter().flatten().flatten() {
             let path = draft.path();
             if let Err(e) = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
@@ -57,7 +57,7 @@ impl Blobs {
         }
         let partial = root.join("blobs/partial");
         let husks = Husks::new(root);
-        // An older agent had none, and what is here is of use without them.
+        // Older agents did not create these directories, and the store is usable without them.
         if !is_read_only
             && let Err(e) = make_folder(&partial).and_then(|()| make_folder(&husks.folder))
         {
@@ -76,17 +76,16 @@ impl Blobs {
         self.folder.join(digest.hex())
     }
 
-    /// Where a blob grows that comes in parts.
+    /// Returns the path of a blob's partial download.
     pub(crate) fn partial(&self, digest: &Digest) -> PathBuf {
         self.partial.join(digest.hex())
     }
 
-    /// Forgets blobs of which only parts are here, but for those in use; gives
-    /// the bytes freed.
+    /// Deletes the partial downloads that are not in use. Returns the bytes freed.
     pub(crate) fn drop_partial(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
         let entries = fs::read_dir(&self.partial).into_iter().flatten().flatten();
         let unused = entries.filter(|entry| {
-            // Its list has its name, too.
+            // The chunk list has the same name plus an extension.
             let name = entry.path().with_extension("");
             let hex = name.file_name().and_then(|name| name.to_str());
             let digest = hex.and_then(|hex| Digest::from_hex(hex).ok());
@@ -100,8 +99,8 @@ impl Blobs {
         freed.sum()
     }
 
-    /// A file that was checked becomes a blob. On the card first: the table may speak
-    /// of it already, and there may be a husk, which goes.
+    /// Moves a verified file into the store. Calls fsync first, because the table may already refer
+    /// to the blob, and because any tar-split metadata for it is deleted.
     pub(crate) fn adopt(&self, file: &Path, digest: &Digest) -> Result<()> {
         let synced = File::open(file).and_then(|file| file.sync_all());
         synced.map_err(|e| at(file, e))?;
@@ -110,7 +109,7 @@ impl Blobs {
         renamed.map_err(|e| at(&path, e))
     }
 
-    /// Bytes of a blob, packed or not; `None`: it is not here.
+    /// Returns the size in bytes of a stored or rebuildable blob, or `None` if it is missing.
     pub(crate) fn size(&self, digest: &Digest) -> Option<u64> {
         match fs::metadata(self.path(digest)) {
             Ok(data) => Some(data.len()),
@@ -118,12 +117,12 @@ impl Blobs {
         }
     }
 
-    /// The name under which messages know a blob, as in an OCI layout.
+    /// Returns the blob's path in an OCI layout, which is also its name in messages.
     pub(crate) fn name(digest: &Digest) -> String {
         format!("blobs/sha256/{}", digest.hex())
     }
 
-    /// Opens a blob, packed or not; an absent one is told in Docker's words.
+    /// Opens a stored or rebuildable blob. A missing blob gives Docker's error message.
     pub(crate) fn reader(&self, digest: &Digest) -> Result<Blob> {
         let within = |e: io::Error| Error::from(e).within(Self::name(digest));
         match File::open(self.path(digest)) {
@@ -138,8 +137,8 @@ impl Blobs {
         }
     }
 
-    /// Begins the husk of a blob that is to become a folder, if it is worth one:
-    /// without it the blob stays.
+    /// Starts the tar-split metadata for a blob that is about to be unpacked, if it is large enough
+    /// to be worth it. Without the metadata, the blob is kept.
     pub(super) fn husk(&self, blob: &Blob) -> Option<husk::Draft> {
         let is_worth_it = blob.size() >= TAR_BYTES_MIN;
         let draft = is_worth_it.then(|| husk::Draft::create(self.draft()));
@@ -151,7 +150,7 @@ impl Blobs {
         self.drafts.join(serial.to_string())
     }
 
-    /// A JSON document's bytes, checked again: flash forgets.
+    /// Reads a JSON document and verifies its digest again, because flash storage can corrupt data.
     pub(crate) fn document(&self, digest: &Digest) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let file = self.reader(digest)?;
@@ -169,7 +168,7 @@ impl Blobs {
         Ok(bytes)
     }
 
-    /// Holds a blob's name against what was read of it.
+    /// Reports disk corruption if the digest `found` differs from the blob's name.
     pub(crate) fn vouch(digest: &Digest, found: Digest) -> Result<()> {
         if found == *digest {
             return Ok(());
@@ -177,7 +176,7 @@ impl Blobs {
         Err(Error::internal(damaged(digest)))
     }
 
-    /// How a blob is packed, by its first bytes.
+    /// Detects a blob's compression from its first bytes.
     pub(crate) fn compression(&self, digest: &Digest) -> Result<Compression> {
         let mut head = Vec::new();
         let within = |e: io::Error| Error::from(e).within(Self::name(digest));
@@ -188,9 +187,8 @@ impl Blobs {
         Compression::sniff(&head).map_err(within)
     }
 
-    /// Writes a stream to its place. `claim` is called with the digest before
-    /// the blob appears under it, so that a collection running beside this
-    /// cannot take it away again. Says whether the blob is new here.
+    /// Stores a stream as a blob, and also returns whether it is new. Calls `claim` with the digest
+    /// before the blob becomes visible, so that a concurrent GC cannot delete it.
     pub(crate) fn write(
         &self,
         from: &mut dyn Read,
@@ -200,7 +198,7 @@ impl Blobs {
         if let Some(digest) = expected {
             claim(digest);
             if let Ok(mut kept) = self.reader(&digest) {
-                // Already here: the two are only compared, which spares flash.
+                // The blob exists, so only compare the two, to avoid flash wear.
                 let (shared, next) = match compare(from, &mut kept)? {
                     Compared::Same(found, size) => {
                         check(found, digest)?;
@@ -208,8 +206,8 @@ impl Blobs {
                     }
                     Compared::Differ(shared, next) => (shared, next),
                 };
-                // The card forgot some of it; or the stream is wrong, which its
-                // digest will tell.
+                // Either the stored copy is corrupt or the stream is wrong. The digest check
+                // decides.
                 let begun = kept.rewound().take(shared);
                 let mut whole = begun.chain(next.as_slice()).chain(from);
                 return self.put(&mut whole, expected, claim);
@@ -218,7 +216,7 @@ impl Blobs {
         self.put(from, expected, claim)
     }
 
-    /// The same, whatever is there.
+    /// Stores a stream through a temporary file, without first comparing it to an existing copy.
     fn put(
         &self,
         from: &mut dyn Read,
@@ -233,14 +231,15 @@ impl Blobs {
         claim(digest);
         let is_new = !self.path(&digest).exists();
         if self.is_whole(&digest) {
-            // An image may need it, and a power cut could take the new copy.
+            // Keep the existing copy: an image may need it, and the new one could be lost in a
+            // power failure.
             return Ok((Stored { digest, size }, false));
         }
         self.adopt(&draft.0, &digest)?;
         Ok((Stored { digest, size }, is_new))
     }
 
-    /// Whether a blob is here, packed or not, and as it was.
+    /// Returns true if the blob is stored or rebuildable and matches its digest.
     fn is_whole(&self, digest: &Digest) -> bool {
         self.reader(digest).is_ok_and(|blob| {
             let mut bytes = HashingReader::new(blob);
@@ -248,7 +247,7 @@ impl Blobs {
         })
     }
 
-    /// Removes a packed blob; gives the bytes freed.
+    /// Removes a blob's file. Returns the bytes freed.
     pub(crate) fn remove(&self, digest: &Digest) -> u64 {
         let size = self.size(digest).unwrap_or(0);
         match fs::remove_file(self.path(digest)) {
@@ -257,7 +256,7 @@ impl Blobs {
         }
     }
 
-    /// Removes every packed blob not in `keep`; gives the bytes freed.
+    /// Removes every blob file not in `keep`. Returns the bytes freed.
     pub(crate) fn sweep(&self, keep: &BTreeSet<Digest>) -> Result<u64> {
         let mut freed = 0;
         for entry in fs::read_dir(&self.folder).map_err(|e| at(&self.folder, e))? {
@@ -273,7 +272,7 @@ impl Blobs {
         Ok(freed)
     }
 
-    /// All that are packed here, whole or not.
+    /// Lists all blobs that are stored as files, without verifying them.
     pub(crate) fn all(&self) -> Vec<Digest> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let names = entries.map(|entry| entry.file_name());
@@ -281,7 +280,7 @@ impl Blobs {
         digests.collect()
     }
 
-    /// Bytes that all blobs take beside the layers.
+    /// Returns the total bytes of all blob files and tar-split metadata, excluding unpacked layers.
     pub(crate) fn total(&self) -> u64 {
         let folders = [&self.folder, &self.husks.folder].into_iter();
         let entries = folders.filter_map(|folder| fs::read_dir(folder).ok());
@@ -293,7 +292,7 @@ impl Blobs {
     }
 }
 
-/// A file that is gone again unless renamed away.
+/// A temporary file that is deleted on drop unless it was renamed.
 struct Draft(PathBuf);
 
 impl Draft {
@@ -317,20 +316,21 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // Absent when it was renamed to its place.
+        // The file is gone if it was renamed into the store.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// A stream beside the copy of it that is here.
+/// The result of comparing a stream with the stored copy.
 enum Compared {
-    /// To the end: the digest of both, and their bytes.
+    /// Identical to the end. Holds the digest and the size in bytes.
     Same(Digest, u64),
-    /// After so many bytes, where the stream goes on with these.
+    /// Different. Holds the number of bytes that matched and the data read from the stream after
+    /// them.
     Differ(u64, Vec<u8>),
 }
 
-/// Reads a stream for as long as it is what the copy says.
+/// Reads the stream for as long as it matches the stored copy.
 fn compare(from: &mut dyn Read, kept: &mut Blob) -> Result<Compared> {
     let mut hasher = Hasher::new();
     let (mut buffer, mut old) = (vec![0; COPY_BYTES], Vec::new());
@@ -339,7 +339,7 @@ fn compare(from: &mut dyn Read, kept: &mut Blob) -> Result<Compared> {
         let n = from.read(&mut buffer)?;
         let new = buffer.get(..n).unwrap_or_default();
         old.clear();
-        // At the stream's end one more is asked for: there is to be none.
+        // At the end of the stream, read one more byte to check that the copy ends too.
         let mut rest = kept.by_ref().take((n as u64).max(1));
         let read = rest.read_to_end(&mut old);
         if read.is_err() || old != new {
@@ -353,13 +353,13 @@ fn compare(from: &mut dyn Read, kept: &mut Blob) -> Result<Compared> {
     }
 }
 
-/// What is told of a blob whose bytes are not its own any more.
+/// Returns the error message for a corrupt blob.
 pub(super) fn damaged(digest: &Digest) -> String {
     let name = Blobs::name(digest);
     format!("{name}: damaged on disk: load the image again")
 }
 
-/// Holds a promised digest against the one that was found.
+/// Fails if `found` differs from the expected digest.
 pub(super) fn check(found: Digest, expected: Digest) -> Result<()> {
     if found == expected {
         return Ok(());
@@ -369,7 +369,8 @@ pub(super) fn check(found: Digest, expected: Digest) -> Result<()> {
     )))
 }
 
-/// A folder of the store: root's alone, as layers contain set-id programs.
+/// Creates a store directory that only root can access, because layers contain setuid and setgid
+/// programs.
 pub(crate) fn make_folder(path: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new()
