@@ -1,20 +1,20 @@
-//! The program's own code and constants in memory.
+//! Reduces resident memory by dropping this program's code and constant pages.
 //!
-//! The kernel maps a file in pieces of 64 kB around whatever is used, so that a
-//! start leaves nearly all of this program mapped, most for good and for nothing.
-//! Invariant: letting go changes no behaviour; what is used again is mapped
-//! again, from the page cache.
+//! The kernel maps 64 kB around each page fault, so startup leaves nearly the whole binary mapped,
+//! and most of it is never used again.
+//!
+//! Invariant: dropping pages does not change behaviour. They are faulted in again from the page
+//! cache when needed.
 
 use std::fs;
 use std::ops::Range;
 
-/// Lets go of code and constants that are not in use right now.
+/// Drops the program's code and constant pages with `MADV_DONTNEED`.
 pub(crate) fn let_go() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     for place in places(&maps, let_go as fn() as usize) {
-        // SAFETY: the range is one whole mapping of this program's file, which is
-        // private and was never written to, so that it holds nothing that is not
-        // in the file.
+        // SAFETY: the range is one whole private mapping of this program's file that was never
+        // written to, so its contents are identical to the file's.
         let done = unsafe {
             libc::madvise(
                 place.start as *mut libc::c_void,
@@ -29,7 +29,7 @@ pub(crate) fn let_go() {
     }
 }
 
-/// A file's mapping, as a line of `/proc/PID/maps` has it.
+/// A file mapping, parsed from a line of `/proc/PID/maps`.
 struct Mapping<'a> {
     range: Range<usize>,
     rights: &'a str,
@@ -38,9 +38,10 @@ struct Mapping<'a> {
     file: (&'a str, &'a str),
 }
 
-/// Where the program is whose code is at `here`: its code, and what its file
-/// begins with, which are the constants. Data that the loader wrote to can be
-/// protected like constants, but no file begins with it.
+/// Returns the code and constant ranges of the program that contains the address `here`.
+///
+/// Constants are the read-only mapping at file offset 0. Data relocated by the loader (RELRO) may
+/// also be read-only, but is never at offset 0.
 fn places(maps: &str, here: usize) -> Vec<Range<usize>> {
     let files: Vec<Mapping<'_>> = maps.lines().filter_map(mapping).collect();
     let is_code = |of: &&Mapping<'_>| of.rights == "r-xp" && of.range.contains(&here);
@@ -71,7 +72,7 @@ fn mapping(line: &str) -> Option<Mapping<'_>> {
 mod tests {
     use super::*;
 
-    /// A board's binary, and one whose loader protects what it has written to.
+    /// The mappings of a node's binary, including a RELRO segment.
     const MAPS: &str = "\
 01000000-012a0000 r--p 00000000 fe:00 10043656    /usr/bin/skep
 012a0000-01adb000 r-xp 0029f000 fe:00 10043656    /usr/bin/skep
@@ -86,7 +87,7 @@ mod tests {
 ";
 
     #[test]
-    fn only_code_and_constants_of_the_program_are_let_go() {
+    fn selects_only_the_programs_code_and_constants() {
         let own = [0x100_0000..0x12a_0000, 0x12a_0000..0x1ad_b000];
         assert_eq!(places(MAPS, 0x12a_0010), own);
         let elsewhere = [
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_let_go_runs_on() {
+    fn the_program_keeps_running_after_its_pages_are_dropped() {
         let maps = fs::read_to_string("/proc/self/maps").unwrap();
         assert!(!places(&maps, let_go as fn() as usize).is_empty());
         let_go();

@@ -1,12 +1,12 @@
-//! The thread on which the agent's futures run, and those that wait for the
-//! world in its place.
+//! The executor thread for the agent's futures, and a thread pool for blocking work.
 //!
-//! Invariants: the futures' thread never waits for the world itself. Another one
-//! does, and wakes it: smol's own thread takes turns at waiting with that one,
-//! which then looks up to ten more times after each event, four of ten wakes of
-//! an idle node. Nor does it wait for the system to give a thread; work does.
-//! smol's own pool would try without a pause, with all futures behind it, and then
-//! keep for good to as few threads as it had.
+//! Invariants:
+//! - The executor thread never polls for I/O itself; smol's reactor thread does, and wakes it. If
+//!   the two took turns, the reactor thread would poll up to ten more times after each event, which
+//!   is 40% of an idle node's wakeups.
+//! - The executor thread never waits for the OS to create a thread; the work stays queued instead.
+//!   smol's own pool would retry in a busy loop, blocking all futures, and then lower its thread
+//!   limit permanently.
 
 use smol::{Executor, Task};
 use std::future::{Future, pending};
@@ -16,16 +16,16 @@ use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Threads that wait at a time, at most.
+/// Maximum number of pool threads.
 const WAITING_MAX: usize = 500;
-/// Pieces of work for each idle thread before there is another: most take less
-/// time than a thread's beginning.
+/// Queued jobs per idle thread before another thread is started. Most jobs take less time than
+/// starting a thread.
 const QUEUED_PER_IDLE: usize = 5;
-/// So long does a thread stay for more to do.
+/// An idle pool thread exits after this time.
 const IDLE_FOR: Duration = Duration::from_millis(500);
-/// Between two tries to have a thread where the system refuses one.
+/// Delay between attempts to create a thread after the OS refused one.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// So often is it said that the system refuses threads, at most.
+/// Minimum interval between warnings about failed thread creation.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
 static EXECUTOR: Executor<'_> = Executor::new();
@@ -33,11 +33,10 @@ static WORK: Executor<'_> = Executor::new();
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 static MORE_WORK: Condvar = Condvar::new();
 
-/// Runs a future beside everything else, until it ends or what is given back
-/// is dropped.
+/// Spawns a future on the executor thread. Dropping the returned task cancels it.
 ///
 /// # Panics
-/// When the system refuses a thread at the first call.
+/// If the first call cannot create the executor thread.
 pub(crate) fn spawn<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Task<T> {
@@ -51,14 +50,14 @@ pub(crate) fn spawn<T: Send + 'static>(
 
 fn run() {
     loop {
-        // One that panics, in tests, takes only itself along.
+        // In tests, a panicking future must not stop the others.
         let all = || smol::future::block_on(EXECUTOR.run(pending::<()>()));
         let _ = catch_unwind(AssertUnwindSafe(all));
     }
 }
 
-/// Does what waits for the world, the disk mostly, on a thread that may. It is
-/// not begun if what is given back is dropped before.
+/// Runs blocking work, mostly disk I/O, on a pool thread. Dropping the returned task cancels the
+/// work if it has not started.
 pub(crate) fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
     let task = WORK.spawn(async move { work() });
     let mut pool = pool();
@@ -68,16 +67,16 @@ pub(crate) fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     task
 }
 
-/// The threads that wait.
+/// State of the blocking thread pool.
 struct Pool {
     all: usize,
-    /// Without work, or about to begin.
+    /// Threads that are idle or still starting.
     idle: usize,
-    /// Pieces of work that no thread took yet.
+    /// Jobs that no thread has taken yet.
     queued: usize,
-    /// The system refused the last thread; [`try_again`] looks after it.
+    /// The last thread creation failed, and [`try_again`] is retrying.
     is_short: bool,
-    /// When that was last said.
+    /// When that failure was last logged.
     said: Option<Instant>,
 }
 
@@ -92,7 +91,7 @@ impl Pool {
         }
     }
 
-    /// Has one more thread where too much is queued for those that are idle.
+    /// Starts another thread if the queue is too long for the idle ones.
     fn grow(&mut self) {
         let is_enough = self.queued <= self.idle * QUEUED_PER_IDLE;
         if is_enough || self.is_short || self.all >= WAITING_MAX {
@@ -122,7 +121,7 @@ fn pool() -> MutexGuard<'static, Pool> {
     POOL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One thread's life.
+/// Main loop of a pool thread.
 fn work() {
     let mut pool = pool();
     loop {
@@ -131,7 +130,7 @@ fn work() {
             pool.idle -= 1;
             pool.grow();
             drop(pool);
-            // A panic is its asker's.
+            // A panic propagates to the job's caller.
             WORK.try_tick();
             pool = self::pool();
             pool.idle += 1;
@@ -148,8 +147,8 @@ fn work() {
     }
 }
 
-/// Has the thread that the system refused once it gives one: what is queued may
-/// be what all others wait for.
+/// Retries thread creation until it succeeds, because all running jobs may be waiting for a queued
+/// one.
 async fn try_again() {
     loop {
         smol::Timer::after(RETRY_PAUSE).await;
@@ -165,8 +164,8 @@ fn grows_again() -> bool {
     !pool.is_short
 }
 
-/// What a future owns and whose end waits for the disk: it ends on a thread that
-/// may.
+/// Drops its value on a pool thread. For values that a future owns and whose destructor blocks on
+/// the disk.
 pub(crate) struct EndsElsewhere<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> EndsElsewhere<T> {
@@ -187,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ends_elsewhere_does_so_on_another_thread() {
+    fn ends_elsewhere_drops_its_value_on_another_thread() {
         struct Ends(std::sync::mpsc::Sender<thread::ThreadId>);
         impl Drop for Ends {
             fn drop(&mut self) {
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_panics_takes_only_itself_along() {
+    fn a_panicking_future_does_not_stop_the_executor() {
         let broken = spawn(async { panic!("on purpose") });
         let ends = AssertUnwindSafe(|| smol::future::block_on(broken));
         assert!(catch_unwind(ends).is_err());
@@ -211,9 +210,8 @@ mod tests {
         assert_eq!(smol::future::block_on(timer), 7);
     }
     #[test]
-    fn work_that_waits_for_other_work_does_not_keep_it() {
-        // More than idle threads are given at a time, each but the last waiting
-        // for the next.
+    fn jobs_that_wait_for_later_jobs_do_not_deadlock() {
+        // Queue more jobs than the idle threads accept. Each but the last waits for the next.
         let (mut to, from) = smol::channel::bounded(1);
         for _ in 0..4 * QUEUED_PER_IDLE {
             let (next, waits) = smol::channel::bounded(1);
@@ -229,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn work_is_done_that_the_system_refused_a_thread_for() {
+    fn queued_work_runs_after_a_failed_thread_creation() {
         pool().is_short = true;
         let waits = unblock(|| 7);
         spawn(try_again()).detach();

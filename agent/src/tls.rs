@@ -1,9 +1,9 @@
-//! TLS for Docker's API over TCP, and whom a client of log servers believes.
+//! Mutual TLS for the Docker API over TCP, and TLS client settings for log servers.
 //!
-//! Owns: what an end proves itself with, and carrying bytes between the encrypted
-//! connection and a local stream, which is all that the rest of the program sees
-//! of it. Invariant: nothing passes before the other end has proven who it is.
-//! Does not know what is said.
+//! A proxy thread copies data between each TLS connection and a local Unix stream. The rest of the
+//! program sees only that stream.
+//!
+//! Invariant: no data passes before the peer is authenticated.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -26,19 +26,18 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// An end that takes longer to prove itself is given up.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A silent client is asked so often whether it is there: its machine may be gone.
+/// TCP keepalive idle time and interval, to detect clients whose host has disappeared.
 const ALIVE_EVERY: Duration = Duration::from_secs(15);
-/// Bytes carried at a time: a record of TLS.
+/// Bytes copied at a time: the size of a TLS record.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// What one end proves itself with, and whom it believes. All are PEM.
+/// The PEM files for one side of a mutual TLS connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Files {
-    /// The authority that signed the other end's certificate.
+    /// The CA that signed the peer's certificate.
     pub(crate) ca: PathBuf,
-    /// The own certificate, with those between it and its authority.
+    /// This side's certificate, followed by any intermediates.
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
@@ -57,7 +56,7 @@ impl Files {
     }
 }
 
-/// A certificate, with those between it and its authority, and its key.
+/// A certificate chain and its private key.
 type Own = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn own(cert: &Path, key: &Path) -> io::Result<Own> {
@@ -66,19 +65,19 @@ fn own(cert: &Path, key: &Path) -> io::Result<Own> {
     Ok((certificates(cert)?, secret))
 }
 
-/// How a client finds out that a server is the right one. All files are PEM.
+/// How a client verifies a server. All files are PEM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trust {
-    /// Host name or address that the server's certificate is to be for.
+    /// The host name or IP address that the server's certificate must match.
     pub(crate) name: String,
-    /// Authorities, one of which signed it; `None`: any certificate does.
+    /// The trusted CAs. `None` disables certificate verification.
     pub(crate) ca: Option<PathBuf>,
-    /// What the client proves itself with, where it is asked: certificate and key.
+    /// The client certificate and key, used if the server requests them.
     pub(crate) own: Option<(PathBuf, PathBuf)>,
 }
 
 impl Trust {
-    /// Reads the files.
+    /// Reads the files and builds the client configuration.
     pub(crate) fn config(&self) -> io::Result<Arc<ClientConfig>> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -89,7 +88,7 @@ impl Trust {
                 .with_custom_certificate_verifier(skep_images::registry::anybody()),
             Some(ca) => {
                 let mut roots = RootCertStore::empty();
-                // One that is not understood is no reason to believe none.
+                // Skip unparsable certificates; fail only if none is usable.
                 if roots.add_parsable_certificates(certificates(ca)?).0 == 0 {
                     return Err(wrong(ca, "there is no authority's certificate in it"));
                 }
@@ -107,14 +106,14 @@ impl Trust {
         Ok(Arc::new(config))
     }
 
-    /// The client's half of a connection that is about to be made.
+    /// Creates the client's TLS state for a new connection.
     pub(crate) fn begin(&self, config: Arc<ClientConfig>) -> io::Result<ClientConnection> {
         let name = ServerName::try_from(self.name.clone()).map_err(io::Error::other)?;
         ClientConnection::new(config, name).map_err(io::Error::other)
     }
 
-    /// Finds out whether the server at an address is the right one. Blocks: for so
-    /// long at each step.
+    /// Verifies the server at `address` with a handshake. Blocks; `patience` is the timeout for the
+    /// connect and for each read.
     pub(crate) fn check(&self, address: SocketAddr, patience: Duration) -> io::Result<()> {
         let mut tls = self.begin(self.config()?)?;
         let mut socket = TcpStream::connect_timeout(&address, patience)?;
@@ -145,7 +144,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// A port where only they are served who prove themselves.
+/// A TCP listener that requires a valid client certificate.
 pub(crate) struct Listener {
     socket: Async<TcpListener>,
     config: Arc<ServerConfig>,
@@ -163,7 +162,7 @@ impl Listener {
             .with_single_cert(certificates, key)
             .map_err(|e| wrong(&files.key, e))?;
         let socket = Async::<TcpListener>::bind(address)?;
-        // What is accepted has them, too.
+        // Accepted sockets inherit these options.
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, ALIVE_EVERY)?;
         sockopt::set_tcp_keepintvl(&socket, ALIVE_EVERY)?;
@@ -173,8 +172,8 @@ impl Listener {
         })
     }
 
-    /// The next connection, as a plain one. It says nothing, and ends, when who is
-    /// there proves nothing.
+    /// Accepts a connection and returns its plaintext stream. If the client fails to authenticate,
+    /// the stream closes without data.
     pub(crate) async fn accept(&self) -> io::Result<UnixStream> {
         let (outer, from) = self.socket.accept().await?;
         let tls = ServerConnection::new(self.config.clone()).map_err(io::Error::other)?;
@@ -183,9 +182,8 @@ impl Listener {
     }
 }
 
-/// Connects to `HOST:PORT`; what is given back speaks plainly. `told` hears of an
-/// other end that finds fault with this one. What is wrong with certificates is an
-/// `InvalidData`.
+/// Connects to `HOST:PORT` and returns the plaintext stream. `told` is called if the server later
+/// rejects this client. Certificate errors have the kind `InvalidData`.
 pub(crate) fn dial(
     address: &str,
     files: &Files,
@@ -211,8 +209,8 @@ pub(crate) fn dial(
     plain(tls, outer, told)
 }
 
-/// The local end of an encrypted connection, for which a thread works until both
-/// ends have said all.
+/// Starts a proxy thread for a TLS connection and returns the plaintext stream. The thread runs
+/// until both directions are closed.
 fn plain(
     tls: Connection,
     outer: TcpStream,
@@ -233,7 +231,7 @@ fn plain(
             inner_ended: false,
             inner_gone: false,
         };
-        // Of one that went away without a word, whoever reads finds out.
+        // Report only TLS errors. The reader notices an abrupt disconnect by itself.
         if let Err(error) = carrier.run()
             && error.kind() == ErrorKind::InvalidData
         {
@@ -244,19 +242,19 @@ fn plain(
     Ok(ours)
 }
 
-/// A connection at work. Neither of its streams blocks.
+/// Proxies between a TLS connection and a plaintext stream. Both are non-blocking.
 struct Carrier<'a> {
     tls: Connection,
-    /// The encrypted one.
+    /// The encrypted stream.
     outer: &'a TcpStream,
-    /// The plain one.
+    /// The plaintext stream.
     inner: &'a UnixStream,
-    /// Decrypted, and not taken yet: a few records at most.
+    /// Decrypted data not yet written to `inner`; a few records at most.
     down: Vec<u8>,
-    /// Nothing more comes from there.
+    /// That side has sent EOF.
     outer_ended: bool,
     inner_ended: bool,
-    /// Nor does it take anything.
+    /// That side is fully closed and no longer reads either.
     outer_gone: bool,
     inner_gone: bool,
 }
@@ -291,13 +289,13 @@ impl Carrier<'_> {
     fn is_over(&self) -> bool {
         let hears_nothing = self.outer_ended && self.down.is_empty();
         if hears_nothing && self.outer_gone {
-            // Nobody would take what the inner end may still say, or never.
+            // The peer cannot receive any more, so do not wait for the inner side.
             return true;
         }
         self.inner_ended && !self.tls.wants_write() && (self.inner_gone || hears_nothing)
     }
 
-    /// Waits for what can be done next. Returns which end is closed, outer and inner.
+    /// Polls both streams. Returns whether (outer, inner) are closed.
     fn wait(&self, receives: bool, takes: bool) -> io::Result<(bool, bool)> {
         let flags = |reads: bool, writes: bool| {
             let mut flags = PollFlags::empty();
@@ -306,10 +304,10 @@ impl Carrier<'_> {
             flags
         };
         let mut outer = flags(receives, self.tls.wants_write());
-        // Who has said all, and listens, leaves the connection itself open.
+        // A peer that sent close_notify but still reads keeps the TCP connection open.
         outer.set(PollFlags::RDHUP, self.outer_ended && !self.outer_gone);
         let inner = flags(takes, !self.down.is_empty());
-        // A closed end is always ready: one that nothing is wanted of stays out.
+        // A closed socket always polls as ready, so omit any that is not needed.
         let watches_inner = !inner.is_empty() || (self.inner_ended && !self.inner_gone);
         let mut ends = Vec::with_capacity(2);
         if watches_inner {
@@ -335,13 +333,13 @@ impl Carrier<'_> {
         Ok((outer_closed, inner_closed))
     }
 
-    /// Decrypts what has come.
+    /// Reads and decrypts the available data.
     fn receive(&mut self) -> io::Result<()> {
         if ready(self.tls.read_tls(&mut self.outer))?.is_none() {
             return Ok(());
         }
         if let Err(error) = self.tls.process_new_packets() {
-            // The other end is told why, if it still listens.
+            // Try to send the TLS alert to the peer.
             let _ = self.tls.write_tls(&mut self.outer);
             return Err(io::Error::new(ErrorKind::InvalidData, error));
         }
@@ -356,13 +354,13 @@ impl Carrier<'_> {
         Ok(())
     }
 
-    /// Hands on what was decrypted, as far as it is taken.
+    /// Writes as much decrypted data to `inner` as it accepts.
     fn deliver(&mut self) {
         while !self.down.is_empty() {
             match ready(self.inner.write(&self.down)) {
                 Ok(Some(count)) => drop(self.down.drain(..count)),
                 Ok(None) => return,
-                // Nobody listens there any more, but may have said something.
+                // The inner side no longer reads, but may still have data to send.
                 Err(_) => self.down.clear(),
             }
         }
@@ -371,13 +369,13 @@ impl Carrier<'_> {
         }
     }
 
-    /// Encrypts what the inner end says.
+    /// Reads from `inner` and encrypts the data.
     fn take(&mut self) -> io::Result<()> {
         let mut chunk = [0; CHUNK_BYTES];
         match ready(self.inner.read(&mut chunk)) {
             Ok(None) => {}
             Ok(Some(count)) if count > 0 => self.tls.writer().write_all(&chunk[..count])?,
-            // An end that was closed before it had read all is an error.
+            // EOF, or a reset because the inner side closed with unread data.
             _ => {
                 self.inner_ended = true;
                 self.tls.send_close_notify();
@@ -387,7 +385,7 @@ impl Carrier<'_> {
     }
 }
 
-/// `None`: not now.
+/// Maps `WouldBlock` and `Interrupted` to `None`.
 fn ready(done: io::Result<usize>) -> io::Result<Option<usize>> {
     match done {
         Ok(count) => Ok(Some(count)),
@@ -400,7 +398,7 @@ fn ready(done: io::Result<usize>) -> io::Result<Option<usize>> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A port, its address, and what opens it.
+    /// Returns a listener, its address, and credentials that it accepts.
     pub(crate) fn listener(name: &str) -> (Listener, String, Files) {
         let folder = std::env::temp_dir().join(format!("skep-tls-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&folder).expect("makes");
@@ -424,7 +422,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn all_that_is_said_arrives_and_so_does_its_end() {
+    fn data_and_eof_are_forwarded_in_both_directions() {
         let (listener, address, files) = listener("all");
         let echo = thread::spawn(move || {
             let mut client = smol::block_on(listener.accept()).expect("accepts");
@@ -433,7 +431,7 @@ pub(crate) mod tests {
             client.write_all(&said).expect("answers");
         });
         let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
-        // More than all buffers on the way hold.
+        // More than all socket buffers on the path can hold.
         let said: Vec<u8> = (0..8_u32 << 20).map(|n| (n % 251) as u8).collect();
         server.write_all(&said).expect("speaks");
         server.shutdown(Shutdown::Write).expect("ends");
@@ -445,14 +443,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_waits_for_an_answer_and_goes_is_missed() {
+    fn a_client_disconnect_closes_the_plaintext_stream() {
         let (listener, address, files) = listener("gone");
         let asks = sockopt::socket_keepalive(&listener.socket);
         assert_eq!(asks, Ok(true), "of one that says nothing");
         let accepted = thread::spawn(move || smol::block_on(listener.accept()).expect("accepts"));
         let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
         let mut client = accepted.join().expect("ends");
-        // Nothing unread is left at its end: it says good-bye, as Go's clients do.
+        // The client reads everything and then closes cleanly, as Go's clients do.
         client.write_all(b"x").expect("answers");
         server.read_exact(&mut [0]).expect("hears");
         drop(server);

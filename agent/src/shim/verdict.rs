@@ -1,9 +1,8 @@
-//! How a start went, told across the forks between a shim and the program.
+//! A pipe that reports the result of a start to the shim.
 //!
-//! One pipe: its writing end is inherited by the process that calls
-//! libcontainer and by the container's first process, and closes on exec. Who
-//! fails writes why; the reader's end of file therefore means that everybody
-//! is done and, if there was no failure, that the program runs.
+//! The process that calls libcontainer and the container's init process inherit the write end,
+//! which is close-on-exec. A process that fails writes the reason. EOF therefore means that all are
+//! done and, if none reported a failure, that the program is running.
 
 use super::wire::{Failure, Started};
 use rustix::pipe::PipeFlags;
@@ -11,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 
-/// Bytes of all that is ever said on one pipe: fits a pipe's buffer, so that
-/// a writer never waits for the reader.
+/// Maximum total bytes on one pipe. This fits in the pipe buffer, so writers never block.
 const BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,17 +19,16 @@ enum Message {
     Failed(Failure),
 }
 
-/// The writing end.
+/// The write end of the pipe.
 #[derive(Clone)]
 pub(super) struct Verdict(Rc<OwnedFd>);
 
-/// The reading end and what came so far.
+/// The read end of the pipe, and the bytes read so far.
 pub(super) struct Pending {
     pub(super) pipe: OwnedFd,
     bytes: Vec<u8>,
 }
 
-/// A new pipe.
 pub(super) fn pipe() -> std::io::Result<(Pending, Verdict)> {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
     let pending = Pending {
@@ -61,7 +58,7 @@ impl Verdict {
 }
 
 impl Pending {
-    /// Reads what there is; `None` while somebody may still speak.
+    /// Reads the available data. Returns `None` until all writers have closed the pipe.
     pub(super) fn read(&mut self) -> Option<Result<Started, Failure>> {
         let mut buffer = [0; 512];
         loop {
@@ -77,7 +74,7 @@ impl Pending {
         }
     }
 
-    /// The first failure is the cause of those that follow it.
+    /// Decodes the result. The first failure wins, because it caused the later ones.
     fn verdict(&mut self) -> Result<Started, Failure> {
         let mut started = Err(Failure {
             exit_code: 128,
@@ -99,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_wins_and_silence_is_one() {
+    fn the_first_failure_wins_and_an_empty_pipe_is_a_failure() {
         let (mut pending, verdict) = pipe().unwrap();
         drop(verdict);
         assert!(pending.read().unwrap().is_err());

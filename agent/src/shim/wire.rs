@@ -1,57 +1,56 @@
-//! What the agent and a shim say to each other.
+//! The protocol between the agent and a shim.
 //!
-//! A launch goes over the shim's fd 0 (one request, one answer, end of file);
-//! everything else over the control socket, a `SOCK_SEQPACKET` unix socket
-//! where a packet is a message, so that neither side keeps framing buffers.
-//! A connection carries one request. Attach and exec turn theirs into a
-//! stream: packets to the shim are stdin as they are, shutdown of the writing
-//! half is stdin's end; packets from it are a tag byte and bytes.
+//! The launch uses the shim's fd 0: one request, one response, EOF. Everything else uses the
+//! control socket, a `SOCK_SEQPACKET` Unix socket with one message per packet, so no framing is
+//! needed. Each connection carries one request. Attach and exec turn the connection into a stream:
+//! packets to the shim are raw stdin, a write shutdown is EOF, and packets from the shim are a tag
+//! byte followed by data.
 //!
-//! Both sides are the same program but not always the same version: an agent
-//! may be upgraded under a running shim. [`PROTOCOL`] is therefore checked on
-//! every request, and variants and fields are only ever added at the end.
+//! The agent may be upgraded while a shim runs. So every request is checked against [`PROTOCOL`],
+//! and new variants and fields are only appended.
 
 use crate::{logs, oci};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// Raised when an older shim could misread a request. Bytes; first in a request.
+/// Protocol version, the first byte of each request. Increase it if an older shim could misread a
+/// request.
 pub(super) const PROTOCOL: u8 = 1;
 
-/// Bytes of one request. The kernel's default socket buffer is 208 kB with its
-/// own bookkeeping inside; 96 kB is more than execve takes for a usual line.
+/// Maximum request size. The default socket buffer is 208 kB including kernel overhead, and 96 kB
+/// is enough for any usual command line.
 pub(super) const REQUEST_BYTES_MAX: usize = 96 * 1024;
 
-/// Bytes of stdio in one packet, tag apart: a pipe hands out no more at once
-/// on most kernels, and two such buffers keep a shim small.
+/// Maximum stdio bytes per packet, excluding the tag. On most kernels a pipe read returns no more,
+/// and two buffers of this size keep a shim small.
 pub(super) const CHUNK_BYTES_MAX: usize = 16 * 1024;
 
-/// Bytes of a launch: specs with long environments, bounded all the same.
+/// Maximum size of a launch. It allows for large environments.
 pub(super) const LAUNCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Clients that may wait for a start: what one message may carry of file
-/// descriptors is 253, and nobody needs more than a few.
+/// Maximum number of clients attached before a start. One message can carry 253 descriptors, but a
+/// few are enough.
 pub(super) const WAITING_MAX: usize = 32;
 
-/// Tags of the packets that a stream carries to the client.
+/// Tags of the output packets sent to a client.
 pub(super) const TAG_STDOUT: u8 = 1;
 pub(super) const TAG_STDERR: u8 = 2;
 
-/// Which of a process's two outputs.
+/// One of a process's two output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Source {
     Stdout,
     Stderr,
 }
 
-/// A piece of output as it was read: not a line.
+/// Output as returned by one read. It is not aligned to lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chunk {
     pub(crate) source: Source,
     pub(crate) data: Vec<u8>,
 }
 
-/// All that a shim needs to make its container.
+/// Everything that a shim needs to create its container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Launch {
     /// 64 hexadecimal characters.
@@ -62,45 +61,44 @@ pub(crate) struct Launch {
     pub(crate) run_dir: PathBuf,
     /// Unpacked layers, lowest first.
     pub(crate) layers: Vec<PathBuf>,
-    /// What the runtime spec is made from.
+    /// Inputs for the OCI runtime spec.
     pub(crate) inputs: oci::Inputs,
     pub(crate) log: logs::Options,
-    /// Clients that attached before the start, as `docker run` does: not a
-    /// byte of output may pass them by. Their connections come as
-    /// `SCM_RIGHTS` with the launch's first byte, in this order, and are then
-    /// what a connection is after [`Request::Attach`] was answered.
+    /// Clients that attached before the start, as `docker run` does, and must not miss any output.
+    /// Their connections are passed in this order as `SCM_RIGHTS` with the launch's first byte.
+    /// They then behave as after a successful [`Request::Attach`].
     pub(crate) waiting: Vec<Attach>,
-    /// Of a fenced task.
+    /// Set for a fenced task.
     pub(crate) lease: Option<Lease>,
 }
 
-/// What ends a container when no agent renews it.
+/// A lease. The shim stops the container unless an agent keeps renewing it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Lease {
-    /// Says until when it may run: milliseconds of the boot clock, in digits.
-    /// One for all of a node's, written anew when the leader has answered.
+    /// File with the expiry time, in decimal milliseconds of `CLOCK_BOOTTIME`. There is one per
+    /// node, and the agent rewrites it when the leader responds.
     pub(crate) file: PathBuf,
-    /// What it is told first.
+    /// The signal sent at expiry, before SIGKILL.
     pub(crate) stop_signal: i32,
 }
 
-/// The container runs.
+/// The result of a successful start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Started {
-    /// The container's first process, as the host numbers it.
+    /// Host PID of the started process.
     pub(crate) pid: i32,
-    /// Wall nanoseconds since 1970.
+    /// Start time in nanoseconds since the Unix epoch.
     pub(crate) started: i64,
-    /// Asked for and not to be had here (a limit without its controller).
+    /// Requested features that this node lacks, such as a limit without its cgroup controller.
     pub(crate) warnings: Vec<String>,
 }
 
 /// Why a container or an exec did not start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Failure {
-    /// Docker's: 127 no such file, 126 not executable, 128 anything else.
+    /// Docker's exit code: 127 if not found, 126 if not executable, otherwise 128.
     pub(crate) exit_code: i32,
-    /// Docker's words, without its leading "failed to create task …".
+    /// The error text, worded as in Docker.
     pub(crate) message: String,
 }
 
@@ -111,7 +109,7 @@ impl std::fmt::Display for Failure {
 }
 
 impl From<Failure> for crate::error::Error {
-    /// As dockerd sorts them: a wrong command is the caller's fault.
+    /// Classifies the failure as dockerd does: a bad command is a client error.
     fn from(failure: Failure) -> Self {
         match failure.exit_code {
             126 | 127 => Self::invalid(failure.message),
@@ -131,44 +129,44 @@ pub(crate) struct Attach {
 /// A command to run in a running container.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ExecSpec {
-    /// Names the exec in `resize`; unique in its container.
+    /// Identifies the exec in later requests. Unique within its container.
     pub(crate) id: String,
     pub(crate) args: Vec<String>,
-    /// `K=V`, over the container's own.
+    /// `K=V` entries that override the container's environment.
     pub(crate) env: Vec<String>,
-    /// `name|uid[:group|gid]`; empty is the container's user.
+    /// `name|uid[:group|gid]`. Empty means the container's user.
     pub(crate) user: String,
-    /// Empty is the container's.
+    /// Empty means the container's working directory.
     pub(crate) working_dir: String,
     pub(crate) tty: bool,
     pub(crate) privileged: bool,
-    /// Which streams to pass on; all false is detached.
+    /// The streams to forward. All false means detached.
     pub(crate) attach: Attach,
-    /// Rows and columns; zero leaves the terminal's own.
+    /// Terminal rows and columns. Zero keeps the default size.
     pub(crate) height: u16,
     pub(crate) width: u16,
 }
 
-/// What a client may ask of a running shim.
+/// A request to a running shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Answer: [`Answer::State`].
+    /// Response: [`Answer::State`].
     State,
-    /// Answer: [`Answer::Exited`], once it has.
+    /// Response: [`Answer::Exited`], when the container exits.
     Wait,
-    /// To the first process, or to all in the cgroup. Answer: [`Answer::Done`].
+    /// Signals the init process, or all processes in the cgroup. Response: [`Answer::Done`].
     Signal { signal: i32, all: bool },
-    /// Of the container's terminal, or of an exec's. Answer: [`Answer::Done`].
+    /// Resizes the terminal of the container or of an exec. Response: [`Answer::Done`].
     Resize {
         exec: Option<String>,
         height: u16,
         width: u16,
     },
-    /// Answer: [`Answer::Done`], then the stream.
+    /// Response: [`Answer::Done`], then the stream.
     Attach(Attach),
-    /// Answer: [`Answer::Started`] or [`Answer::Failed`], then the stream.
+    /// Response: [`Answer::Started`] and then the stream, or [`Answer::Failed`].
     Exec(ExecSpec),
-    /// Answer: [`Answer::ExecExited`], once it has.
+    /// Response: [`Answer::ExecExited`], when the exec exits.
     ExecWait { exec: String },
 }
 

@@ -1,4 +1,5 @@
-//! What a log needs of a disk, so that a test can pull the plug at any moment.
+//! The disk operations that a log needs, as a trait, so that tests can simulate a power loss at any
+//! point.
 
 use crate::disk;
 use crate::error::Result;
@@ -7,37 +8,36 @@ use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Zeros written at a time when a file grows, bytes.
+/// Bytes of zeros per write when a file is extended.
 const FILL_BYTES: usize = 64 << 10;
-/// Tokens and keys may be in a log.
+/// Owner only, because a log may contain tokens and keys.
 const FILE_MODE: u32 = 0o600;
 
-/// Files in one folder.
+/// File operations within one directory.
 pub(crate) trait Device {
-    /// The whole file; `None` when there is none. At most `limit` bytes.
+    /// Reads a file, up to `limit` bytes. Returns `None` if it does not exist.
     fn read(&mut self, name: &str, limit: u64) -> Result<Option<Vec<u8>>>;
-    /// Writes at an offset, making the file if it is not there.
+    /// Writes at an offset. Creates the file if needed.
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<()>;
     /// Fills the bytes from `from` to `to` with zeros.
     fn fill(&mut self, name: &str, from: u64, to: u64) -> Result<()>;
-    /// Makes a file's bytes, and the file itself, durable.
+    /// Makes a file's data and its directory entry durable.
     fn sync(&mut self, name: &str) -> Result<()>;
     fn rename(&mut self, from: &str, to: &str) -> Result<()>;
-    /// Another name for the same file. No error when there is one already, or
-    /// no file.
+    /// Creates a hard link. Succeeds if `to` already exists or `from` does not.
     fn link(&mut self, from: &str, to: &str) -> Result<()>;
-    /// No error when it is not there.
+    /// Removes a file. Succeeds if it does not exist.
     fn remove(&mut self, name: &str) -> Result<()>;
-    /// Makes names durable.
+    /// Fsyncs the directory.
     fn sync_folder(&mut self) -> Result<()>;
 }
 
-/// A folder of a real disk.
+/// A directory on a real disk.
 pub(crate) struct Folder {
     path: PathBuf,
-    /// The file last written, kept open: its name and it.
+    /// Name and open handle of the last file written.
     open: Option<(String, File)>,
-    /// A file was made whose name is not durable yet.
+    /// A file was created and the directory has not been fsynced since.
     new_names: bool,
 }
 
@@ -114,7 +114,7 @@ impl Device for Folder {
         self.told("sync", name, synced)?;
         if self.new_names {
             self.sync_folder()?;
-            // Not before: who failed tries again.
+            // Clear this only after success, so that a retry syncs the directory again.
             self.new_names = false;
         }
         Ok(())
@@ -148,8 +148,8 @@ impl Device for Folder {
     }
 }
 
-/// A disk in memory that fails after some operations, and then loses what was
-/// not synced as a real one may: any part of it, in any order.
+/// An in-memory disk that fails after a given number of operations. Like a real disk, it can then
+/// lose any part of the unsynced writes, in any order.
 #[cfg(test)]
 pub(super) mod crash {
     use super::Device;
@@ -159,7 +159,7 @@ pub(super) mod crash {
 
     #[derive(Clone, Copy, PartialEq, Eq)]
     pub(in super::super) enum Crash {
-        /// The process ended; the kernel went on.
+        /// The process was killed, but the page cache survived.
         Killed,
         PowerCut,
     }
@@ -193,7 +193,7 @@ pub(super) mod crash {
             self.with(|state| state.operations)
         }
 
-        /// The disk after the crash, sound again.
+        /// Returns a working disk with the contents that survive the crash.
         pub(in super::super) fn crash(&self, how: Crash) -> Self {
             let state = self.with(|state| state.clone());
             let mut files = state.durable.clone();
@@ -205,7 +205,7 @@ pub(super) mod crash {
                     random = random
                         .wrapping_mul(6_364_136_223_846_793_005)
                         .wrapping_add(1);
-                    // Nothing, a part or all of it reached the disk.
+                    // None, half or all of the write reached the disk.
                     let length = bytes.len() * ((random >> 33) as usize % 3) / 2;
                     if let Some(file) = files.get_mut(name) {
                         put(file, *offset, &bytes[..length]);
@@ -274,10 +274,10 @@ pub(super) mod crash {
                 if let Some(file) = state.seen.remove(from) {
                     state.seen.insert(to.into(), file);
                 }
-                // The old name's loose writes go nowhere any more.
+                // Discard the unsynced writes of the replaced file.
                 state.loose.retain(|(loose, ..)| loose != to);
-                // A rename may become durable by itself, or wait for the
-                // folder's sync; the harder case is kept for the sync.
+                // A rename may become durable at once or only at the directory fsync. The seed
+                // selects which.
                 if state.seed % 2 == 0
                     && let Some(file) = state.durable.remove(from)
                 {
@@ -308,7 +308,7 @@ pub(super) mod crash {
                 let names: Vec<String> = state.durable.keys().cloned().collect();
                 for name in names {
                     if !state.seen.contains_key(&name) {
-                        // Renamed or removed: its bytes are under the new name.
+                        // The file was removed, or its data is under a new name.
                         state.durable.remove(&name);
                     }
                 }

@@ -1,12 +1,14 @@
-//! The engine's two logs on disk, and a node's lock on its data.
+//! Disk storage for the engine's two logs, and the lock on the data directory.
 //!
-//! Owns `consensus/log` and `node/log`: pre-allocated files of which the
-//! engine says which bytes go where. Invariants: bytes are durable before the
-//! caller is told so; one data sync for a batch, however many writes; a whole
-//! file is replaced in one step; nothing is written when nothing changes. What
-//! the bytes mean is the engine's business (`skep_control::journal`), torn
-//! tails included: beyond the last write a log reads as zeros or as what a
-//! torn write left.
+//! `consensus/log` and `node/log` are preallocated files. The engine chooses the offsets and
+//! interprets the contents (`skep_control::journal`), including torn tails: after the last write, a
+//! log contains zeros or the remains of a torn write.
+//!
+//! Invariants:
+//! - Data is durable before the caller is notified.
+//! - A batch of writes needs only one fdatasync.
+//! - A file is replaced atomically.
+//! - Nothing is written when nothing changes.
 
 mod device;
 
@@ -19,24 +21,24 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// A log grows by zero-filled pieces of so many bytes: writing within a file's
-/// size needs no change of its metadata, which saves the card two thirds of a
-/// commit; a piece lasts for several hundred commits.
+/// A log grows in zero-filled segments of this size, each enough for several hundred commits. A
+/// write within the file's size changes no metadata, which saves two thirds of a commit's disk
+/// writes.
 const SEGMENT_BYTES: u64 = 256 << 10;
-/// Largest log that is read back, bytes: the engine compacts far below.
+/// Maximum log size in bytes. The engine compacts long before this.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 
 const FILE: &str = "log";
 const STAGED: &str = "log.new";
-/// What a log was before it was begun anew, for people to mend.
+/// The copy of a damaged log that is kept for manual recovery.
 const DAMAGED: &str = "log.damaged";
-/// Older logs that are kept, at most: a swarm may want any number of them.
+/// Upper bound on the number of old logs kept, whatever the swarm's setting.
 const OLDER_MAX: usize = 9;
 
 /// One log of the engine. Calls block on the disk.
 pub(crate) struct Log<D: Device = Folder> {
     device: D,
-    /// Bytes that the file has.
+    /// The file's size in bytes.
     allocated: u64,
     /// Written and not yet synced.
     dirty: bool,
@@ -50,10 +52,10 @@ impl Log<Folder> {
 }
 
 impl<D: Device> Log<D> {
-    /// The log on a device, and what it holds.
+    /// Opens the log on `device` and returns it with its contents.
     pub(crate) fn on(mut device: D) -> Result<(Self, Vec<u8>)> {
-        // A replacement that was not finished never happened. A disk that is
-        // read-only keeps it, and is read all the same.
+        // Discard an unfinished replacement. On a read-only disk this fails, but the log can still
+        // be read.
         let _ = device.remove(STAGED);
         let bytes = device.read(FILE, LOG_BYTES_MAX)?.unwrap_or_default();
         let log = Self {
@@ -64,7 +66,7 @@ impl<D: Device> Log<D> {
         Ok((log, bytes))
     }
 
-    /// Puts bytes at an offset; durable after [`Log::sync`].
+    /// Writes bytes at an offset. They are durable after [`Log::sync`].
     pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<()> {
         if bytes.is_empty() {
             return Ok(());
@@ -93,11 +95,11 @@ impl<D: Device> Log<D> {
         Ok(())
     }
 
-    /// Replaces everything; durable when it returns. An older log that cannot
-    /// be kept is lost: nobody waits for it.
+    /// Atomically and durably replaces the log's contents. Empty `bytes` erase the log. A failure
+    /// to keep the old log is not an error.
     pub(crate) fn replace(&mut self, bytes: &[u8], older: Older) -> Result<()> {
         if bytes.is_empty() {
-            // The log last: who finds none erases nothing more after a power cut.
+            // Remove the log last: after a power loss, a missing log means the erase is complete.
             self.forget_older()?;
             self.device.remove(FILE)?;
             self.device.sync_folder()?;
@@ -110,7 +112,7 @@ impl<D: Device> Log<D> {
             log::warn!("the older log is not kept: {error}");
         }
         let length = bytes.len() as u64;
-        // With its room: the next write need not grow it.
+        // Preallocate, so that the next write need not extend the file.
         let wanted = length.next_multiple_of(SEGMENT_BYTES);
         let staged = self
             .device
@@ -120,7 +122,7 @@ impl<D: Device> Log<D> {
             .and_then(|()| self.device.sync(STAGED))
             .and_then(|()| self.device.rename(STAGED, FILE));
         if staged.is_err() {
-            // A full disk needs the space more than the next try does.
+            // Free the space, in case the disk is full.
             let _ = self.device.remove(STAGED);
         }
         staged?;
@@ -135,16 +137,16 @@ impl<D: Device> Log<D> {
         Ok(())
     }
 
-    /// They tell as much as the log.
+    /// Removes the old and damaged logs, which hold the same sensitive data as the current one.
     fn forget_older(&mut self) -> Result<()> {
         self.device.remove(DAMAGED)?;
         (0..=OLDER_MAX).try_for_each(|number| self.device.remove(&numbered(number)))
     }
 
-    /// The one that was just replaced becomes the first of `count`.
+    /// Rotates the old logs, keeping `count`. The log that was just replaced becomes number 1.
     fn shift_older(&mut self, count: usize) {
         for number in (0..=OLDER_MAX).rev() {
-            // Most are not there.
+            // Most of these files do not exist.
             let _ = match number < count {
                 true => self.device.rename(&numbered(number), &numbered(number + 1)),
                 false => self.device.remove(&numbered(number)),
@@ -153,26 +155,25 @@ impl<D: Device> Log<D> {
     }
 }
 
-/// An older log: 1 is the youngest, and 0 the one that is being replaced. Who
-/// failed and tries again finds that there, and leaves it.
+/// Returns the name of an old log: 1 is the newest, and 0 is the log being replaced. A retry after
+/// a failed replacement keeps an existing number 0.
 fn numbered(number: usize) -> String {
     format!("{FILE}.{number}")
 }
 
-/// The log in `folder` is damaged: it stays beside what becomes of it.
+/// Preserves the damaged log in `folder` as a hard link, so that it survives being replaced.
 pub(crate) fn keep_damaged(folder: &Path) -> Result<()> {
     let (log, kept) = (folder.join(FILE), folder.join(DAMAGED));
-    // An older one; what else is wrong with it, the link says.
+    // Remove an earlier copy. If this fails, the link reports the error.
     let _ = std::fs::remove_file(&kept);
     std::fs::hard_link(&log, &kept).map_err(|e| crate::disk::failure("link", &log, &e))
 }
 
-/// Takes a node's data for this process; until the file is dropped no other
-/// agent can.
+/// Locks the data directory against other agents until the returned file is dropped.
 pub(crate) fn lock(data_dir: &Path) -> Result<File> {
     let path = data_dir.join("lock");
     let file = File::create(&path).or_else(|e| match e.kind() {
-        // A worn-out card: what runs is still to be seen, and to be stopped.
+        // On a worn-out disk, running containers must still be listable and stoppable.
         ErrorKind::ReadOnlyFilesystem => {
             log::error!(
                 "{}: read-only file system: nothing new is kept; replace the card, or mount it anew and restart the agent",
@@ -197,8 +198,8 @@ mod tests {
     use super::device::crash::{Crash, Disk};
     use super::*;
 
-    /// One history: commits of numbered bytes at growing offsets, with a
-    /// replacement in the middle. Returns what was promised when it ended.
+    /// Commits numbered bytes at increasing offsets, with a replacement in the middle. Returns the
+    /// contents acknowledged as durable before the first failure.
     fn history(disk: &Disk) -> Vec<u8> {
         let mut promised = Vec::new();
         let Ok((mut log, _)) = Log::on(disk.clone()) else {
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_crash_at_any_operation_what_was_promised_is_there() {
+    fn acknowledged_writes_survive_a_power_loss_at_any_operation() {
         let operations = {
             let disk = Disk::new(usize::MAX, 0);
             history(&disk);
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_agent_loses_nothing_it_wrote() {
+    fn unsynced_writes_survive_a_killed_agent() {
         let disk = Disk::new(usize::MAX, 0);
         let (mut log, _) = Log::on(disk.clone()).expect("opens");
         log.write(0, b"unsynced").expect("writes");
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_log_stays_until_everything_is_erased() {
+    fn a_damaged_log_is_kept_until_the_log_is_erased() {
         let name = format!("skep-damaged-{}", std::process::id());
         let folder = std::env::temp_dir().join(name);
         let (mut log, _) = Log::open(&folder).expect("opens");
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn no_older_log_outlives_the_one_that_is_erased() {
+    fn old_logs_are_erased_before_the_current_log() {
         let erase = |disk: &Disk| -> Result<()> {
             let (mut log, _) = Log::on(disk.clone())?;
             log.replace(&[1], Older::Keep(1))?;
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_older_logs_stay_as_are_wanted_until_their_key_goes() {
+    fn old_logs_are_rotated_kept_and_erased_as_requested() {
         let folder = std::env::temp_dir().join(format!("skep-older-{}", std::process::id()));
         let (mut log, _) = Log::open(&folder).expect("opens");
         let mut replace = |byte: u8, older| {
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn two_agents_cannot_have_one_folder() {
+    fn a_data_directory_cannot_be_locked_twice() {
         let folder = std::env::temp_dir().join(format!("skep-lock-{}", std::process::id()));
         std::fs::create_dir_all(&folder).expect("makes");
         let held = lock(&folder).expect("is free");

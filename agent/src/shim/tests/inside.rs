@@ -1,9 +1,9 @@
-//! What a container sees and what it may do.
+//! Tests of a container's isolation and resource limits.
 
 use super::*;
 
 #[test]
-fn the_inside_is_confined() {
+fn a_container_is_confined_by_default() {
     let script = "cat /proc/self/status; cat /proc/self/cgroup; id; pwd; env; hostname; ls /proc/self/fd; mount; \
                   touch /proc/sys/kernel/msgmax; hostname boo; unshare -m true; \
                   mknod /tmp/sda b 8 0 && dd if=/tmp/sda count=1 of=/dev/null; echo end";
@@ -28,7 +28,7 @@ fn the_inside_is_confined() {
     has("CapInh: 0000000000000000");
     has("NoNewPrivs: 0");
     has("Seccomp: 2");
-    // 32 and 33 are the C library's own and out of reach.
+    // The C library reserves signals 32 and 33, so they cannot be reset.
     assert!(out.contains("SigIgn:\t0000000000000000") || out.contains("SigIgn:\t0000000180000000"));
     has("SigBlk: 0000000000000000");
     has("uid=0(root) gid=0(root) groups=0(root)");
@@ -38,7 +38,7 @@ fn the_inside_is_confined() {
     has("box");
     has("HOSTNAME=box");
     has("end");
-    // ls has its three and the folder it reads.
+    // ls has stdin, stdout, stderr and the directory that it reads.
     for (fd, there) in [("2", true), ("3", true), ("4", false), ("5", false)] {
         assert_eq!(out.lines().any(|l| l == fd), there, "fd {fd}\n{out}");
     }
@@ -56,7 +56,7 @@ fn the_inside_is_confined() {
 }
 
 #[test]
-fn users_limits_and_options_hold() {
+fn user_limits_and_security_options_are_applied() {
     let script = "id; cat /proc/self/status; touch /x; cat /data/file; touch /data/y; \
                   ulimit -n; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; mount";
     let mut lab = lab(&["sh", "-c", script]);
@@ -107,7 +107,7 @@ fn users_limits_and_options_hold() {
 }
 
 #[test]
-fn dockers_smallest_memory_is_enough_to_start() {
+fn a_container_starts_with_dockers_minimum_memory_limit() {
     let mut lab = lab(&["echo", "small"]);
     lab.launch.inputs.create.host.memory = 6 << 20;
     let (record, out) = lab.run();
@@ -157,7 +157,7 @@ fn limits_show_change_and_are_counted() {
         assert_eq!(before.memory.limit, 64 << 20);
         assert!(before.memory.usage > 0 && before.pids.current >= 1 && before.cpu.total > 0);
         assert!(before.cpu.system > 0 && before.cpu.online > 0);
-        // Up beyond the swap limit, and down again.
+        // Raise the memory limit above the swap limit, then lower it.
         for megabytes in [300, 32] {
             let host = skep_control::model::HostConfig {
                 memory: megabytes << 20,
@@ -179,7 +179,7 @@ fn limits_show_change_and_are_counted() {
 }
 
 #[test]
-fn a_weight_that_no_disk_scheduler_takes_is_a_warning() {
+fn an_unsupported_blkio_weight_is_a_warning() {
     let mut lab = lab(&["sleep", "60"]);
     lab.launch.inputs.create.host.blkio_weight = 300;
     let folder = cgroup::folder(&lab.launch.inputs.cgroup_path, "blkio");
@@ -200,9 +200,9 @@ fn a_weight_that_no_disk_scheduler_takes_is_a_warning() {
     });
 }
 
-/// On a machine with both versions the containers above ran under version 1.
-/// A mount namespace that shows version 2 alone, where the controllers are
-/// not, stands for a board without the memory controller.
+/// On a hybrid host the tests above use cgroup v1. This reruns them in a mount namespace with only
+/// a v2 hierarchy, which has no controllers there. That simulates a node without the memory
+/// controller.
 #[test]
 fn version_two_without_controllers_works_too() {
     crate::require_root();

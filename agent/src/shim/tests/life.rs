@@ -1,9 +1,9 @@
-//! From the launch to the exit record, with and without an agent.
+//! Tests of a container's lifecycle, from launch to exit record, with and without an agent.
 
 use super::*;
 
 #[test]
-fn codes_and_streams_come_through() {
+fn exit_code_and_output_are_recorded() {
     let lab = lab(&["sh", "-c", "echo out; echo err >&2; exit 7"]);
     let (record, out) = lab.run();
     assert_eq!(
@@ -26,7 +26,7 @@ fn codes_and_streams_come_through() {
 }
 
 #[test]
-fn a_program_for_another_machine_ends_with_dockers_code_and_says_why() {
+fn an_exec_format_error_exits_with_255_and_logs_the_reason() {
     use std::os::unix::fs::PermissionsExt;
     let lab = lab(&["/bin/text"]);
     let program = lab.base.join("layer/bin/text");
@@ -37,7 +37,7 @@ fn a_program_for_another_machine_ends_with_dockers_code_and_says_why() {
 }
 
 #[test]
-fn what_cannot_start_says_why_in_dockers_words() {
+fn start_failures_have_dockers_exit_codes_and_messages() {
     for (command, code, words) in [
         (
             "nosuch",
@@ -76,7 +76,7 @@ fn what_cannot_start_says_why_in_dockers_words() {
 }
 
 #[test]
-fn a_file_that_is_mounted_onto_a_folder_is_named() {
+fn mounting_a_file_onto_a_directory_reports_both_paths() {
     let mut lab = lab(&["sh"]);
     let source = lab.base.join("layer/etc/passwd");
     lab.launch.inputs.mounts.push(oci::BindMount {
@@ -96,7 +96,7 @@ fn a_file_that_is_mounted_onto_a_folder_is_named() {
 }
 
 #[test]
-fn a_value_that_the_kernel_refuses_is_named() {
+fn start_errors_name_the_rejected_value() {
     type Ask = fn(&mut ContainerCreate);
     let sysctl: Ask = |create| {
         let pair = ("net.nonsense".to_owned(), "1".to_owned());
@@ -143,7 +143,7 @@ fn a_value_that_the_kernel_refuses_is_named() {
 }
 
 #[test]
-fn a_new_agent_finds_the_container_again() {
+fn a_new_agent_reconnects_to_the_shim() {
     let lab = lab(&[
         "sh",
         "-c",
@@ -161,7 +161,7 @@ fn a_new_agent_finds_the_container_again() {
             (first.pid(), first.started()),
             (again.pid(), again.started())
         );
-        // What came while no agent ran waits in what the shim kept.
+        // A packet sent while no agent runs is queued in the socket that the shim holds.
         let asker = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         asker.send_to(b"waits", address).unwrap();
         let held = again.held();
@@ -182,7 +182,7 @@ fn a_new_agent_finds_the_container_again() {
 }
 
 #[test]
-fn a_listener_is_kept_for_the_next_agent_and_from_the_container() {
+fn a_held_listener_reaches_the_next_agent_but_not_the_container() {
     use std::io::{Read, Write};
     use std::os::unix::net::{UnixListener, UnixStream};
     let (one, mut two) = (lab(&["sleep", "60"]), lab(&["sleep", "60"]));
@@ -216,7 +216,7 @@ fn a_listener_is_kept_for_the_next_agent_and_from_the_container() {
             shim.signal(libc::SIGKILL, false).await.unwrap();
             shim.wait().await.unwrap();
         }
-        // The last shim ends right after it has told.
+        // The last shim exits shortly after it reports the container's exit.
         while UnixStream::connect(&path).is_ok() {
             smol::Timer::after(std::time::Duration::from_millis(10)).await;
         }
@@ -224,7 +224,7 @@ fn a_listener_is_kept_for_the_next_agent_and_from_the_container() {
 }
 
 #[test]
-fn a_container_starts_again_whose_shim_was_killed() {
+fn a_container_restarts_after_its_shim_was_killed() {
     let lab = lab(&["sleep", "60"]);
     let control = lab.start().dial().unwrap();
     let shim = rustix::net::sockopt::socket_peercred(&control).unwrap().pid;
@@ -241,7 +241,7 @@ fn a_container_starts_again_whose_shim_was_killed() {
 }
 
 #[test]
-fn a_paused_container_waits_and_can_be_killed() {
+fn a_paused_container_rejects_exec_and_can_be_killed() {
     let lab = lab(&["sh", "-c", "while :; do echo tick; sleep 0.01; done"]);
     let cgroup = lab.launch.inputs.cgroup_path.clone();
     smol::future::block_on(async {
@@ -289,7 +289,7 @@ fn no_line_of_a_fast_container_is_lost() {
 }
 
 #[test]
-fn followers_see_all_and_end_with_the_run() {
+fn log_followers_get_all_lines_and_stop_at_exit() {
     let lab = lab(&[
         "sh",
         "-c",
@@ -312,7 +312,7 @@ fn followers_see_all_and_end_with_the_run() {
 }
 
 #[test]
-fn a_container_whose_lease_nobody_renews_is_stopped() {
+fn a_container_is_stopped_when_its_lease_expires() {
     let script = "trap 'exit 9' TERM; while :; do sleep 0.1; done";
     let mut lab = lab(&["sh", "-c", script]);
     let file = lab.base.join("lease");

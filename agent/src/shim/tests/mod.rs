@@ -1,5 +1,4 @@
-//! Real containers on this machine: made from a busybox root, checked from
-//! the inside. The tests fail without root or a static busybox, which
+//! Tests that run real containers with a busybox root. They need root and a static busybox, which
 //! `tests/run` installs.
 
 mod inside;
@@ -16,8 +15,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A test binary is its own shim: when it is started as one, it becomes one
-/// before the test harness makes a thread.
+/// Lets the test binary act as a shim or init. This runs before the test harness creates a thread.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static BECOME_SHIM: extern "C" fn(c_int, *const *const c_char) = become_shim;
@@ -37,7 +35,7 @@ extern "C" fn become_shim(count: c_int, pointers: *const *const c_char) {
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// A machine of one container, with its own folders and cgroup parent.
+/// Fixture for one container, with its own directories and parent cgroup.
 struct Lab {
     base: PathBuf,
     launch: Launch,
@@ -119,7 +117,7 @@ impl Lab {
             .0
     }
 
-    /// Runs to the end; exit record and what was logged.
+    /// Runs the container until it exits. Returns the exit record and the logged stdout.
     fn run(&self) -> (ExitRecord, String) {
         let shim = self.start();
         let record = smol::future::block_on(shim.wait()).unwrap();

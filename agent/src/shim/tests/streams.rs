@@ -34,7 +34,7 @@ fn attach_carries_stdin_and_both_outputs() {
 }
 
 #[test]
-fn however_many_stay_attached_it_can_be_stopped() {
+fn a_container_can_be_stopped_with_the_maximum_of_attached_clients() {
     let lab = lab(&["sleep", "60"]);
     smol::future::block_on(async {
         let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
@@ -48,7 +48,7 @@ fn however_many_stay_attached_it_can_be_stopped() {
 }
 
 #[test]
-fn who_waited_for_the_start_misses_nothing() {
+fn clients_attached_before_the_start_get_all_output() {
     let mut lab = lab(&["echo", "first"]);
     lab.launch.waiting = vec![
         BOTH,
@@ -70,7 +70,7 @@ fn who_waited_for_the_start_misses_nothing() {
 }
 
 #[test]
-fn a_terminal_has_a_size_and_one_stream() {
+fn a_terminal_can_be_resized_and_merges_stdout_and_stderr() {
     let mut lab = lab(&[
         "sh",
         "-c",
@@ -111,7 +111,7 @@ async fn exec(shim: &Shim, spec: ExecSpec) -> (i32, Vec<Chunk>) {
 }
 
 #[test]
-fn execs_join_and_are_confined_too() {
+fn execs_run_in_the_container_and_are_confined() {
     let mut lab = lab(&["sleep", "60"]);
     lab.launch.inputs.create.config.env = vec!["A=1".to_owned()];
     smol::future::block_on(async {
