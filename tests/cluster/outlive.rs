@@ -1,17 +1,17 @@
-//! Containers outlive their agent: its kill, its upgrade, and what happens in
-//! the meantime.
+//! Checks that containers survive agent crashes and upgrades, and that nothing they do in the
+//! meantime is lost.
 
 use skep_tests::{Board, skep, skep_next, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// How often the agent is killed, and another version started in its place. The
-/// promise is for every time.
+/// Number of times the agent is killed and replaced by another version. The guarantees must hold in
+/// every round.
 const ROUNDS: u32 = 20;
-/// A thousand lines a second, each its own number.
+/// Prints consecutive numbers, about 1000 lines per second.
 const COUNTER: &str = "i=0; while :; do for k in 0 1 2 3 4 5 6 7 8 9; do i=$((i+1)); echo $i; done; usleep 8500; done";
 
-/// Tells which version answers at the socket that is mounted, whenever it is another.
+/// Script that polls the mounted API socket and prints the server version whenever it changes.
 const GATEWAY: &str = r#"
     $| = 1;
     $SIG{PIPE} = "IGNORE";
@@ -62,7 +62,7 @@ fn twenty_kills_and_upgrades_lose_nothing() {
 
     for round in 0..ROUNDS {
         if round % 2 == 1 {
-            // An orderly end and another beginning.
+            // Also restart the agent gracefully in every other round.
             board.stop_agent();
             board.start_agent();
         }
@@ -76,7 +76,7 @@ fn twenty_kills_and_upgrades_lose_nothing() {
         let is_next = round % 2 == 0;
         let other = if is_next { skep_next() } else { skep() };
         replace(&binary, &other);
-        // It exits while nobody looks.
+        // Let the container exit while no agent is running.
         std::thread::sleep(std::time::Duration::from_millis(600));
         board.start_agent();
         let version = board.docker(&["version", "--format", "{{.Server.Version}}"]);
@@ -105,12 +105,13 @@ fn twenty_kills_and_upgrades_lose_nothing() {
     }
 
     no_line_is_lost(&board);
-    // What was adopted is as manageable as what was started.
+    // The agent can manage adopted containers like those that it started.
     board
         .docker(&["stop", "-t", "1", "counter", "gateway"])
         .ok();
     board.docker(&["service", "scale", "-d", "s=0"]).ok();
-    // Only listed: what is on its way out may be gone when it is asked for.
+    // Only list the containers, because one that is being removed may be gone before it can be
+    // inspected.
     until("nothing runs", || {
         board
             .docker(&["ps", "-q"])
@@ -144,7 +145,7 @@ fn no_line_is_lost(board: &Board) {
     assert_eq!(numbers.first(), Some(&1));
 }
 
-/// Name and pid of all that runs, in order.
+/// Returns the sorted names and PIDs of the long-running containers.
 fn all_pids(board: &Board) -> Vec<(String, u32)> {
     let names = board.docker(&["ps", "--format", "{{.Names}}"]);
     let mut pids: Vec<(String, u32)> = names
@@ -157,7 +158,7 @@ fn all_pids(board: &Board) -> Vec<(String, u32)> {
     pids
 }
 
-/// The board's own copy of the binary, where an upgrade can replace it.
+/// Gives the node its own copy of the binary, which an upgrade can replace.
 fn install(board: &mut Board) -> PathBuf {
     let binary = board.folder().join("skep");
     fs::copy(skep(), &binary).expect("the binary can be copied");
@@ -165,7 +166,7 @@ fn install(board: &mut Board) -> PathBuf {
     binary
 }
 
-/// Another file under the same name, as a package upgrade does it.
+/// Replaces the binary by renaming a new file over it, as a package upgrade does.
 fn replace(binary: &Path, version: &Path) {
     let new = binary.with_extension("new");
     fs::copy(version, &new).expect("the binary can be copied");

@@ -1,20 +1,21 @@
-//! Where tasks may run, as Docker's words say it, and who manages: from the
-//! agent's flags to the node that a container is on.
+//! Tests task placement with Docker's flags, from agent configuration to running containers, and
+//! the automatic choice of managers.
 
 use crate::beyond::{self, Radio};
 use skep_tests::{Board, Client, Cluster, Node, until, within};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Autopilot takes who was up for a minute, one after the other.
+/// Timeout for autopilot, which promotes one node at a time and only after a minute of uptime.
 const PILOTING: Duration = Duration::from_secs(180);
-/// From the loss of an agent to its fenced task on another board: some 14 s.
+/// Timeout from the loss of an agent until its fenced task runs on another node. This normally
+/// takes about 14 s.
 const FENCING: Duration = Duration::from_secs(60);
-/// A placement that nobody can have.
+/// The error of a task that cannot be scheduled.
 const NOWHERE: &str = "no suitable node";
 
-/// A manager (0) and two workers, each with an engine label `place`, of which
-/// the last has two radios, one of them as a device, and a disk by label.
+/// Starts a manager (node 0) and two workers, each with the engine label `place`. Node 2 also has
+/// the generic resource `radio=2`, a radio device and the label `disk=ssd`.
 fn cluster() -> (Cluster, Radio) {
     let mut cluster = Cluster::apart(3);
     let mut plugged = None;
@@ -45,7 +46,7 @@ fn cluster() -> (Cluster, Radio) {
 }
 
 #[test]
-fn tasks_go_where_they_may_and_managers_are_made_of_who_is_there() {
+fn placement_rules_apply_and_autopilot_picks_managers() {
     let (mut cluster, radio) = cluster();
     let pilot = ["swarm", "update", "--autopilot", "3"];
     cluster[0].client(Client::Skep, &pilot).ok();
@@ -68,7 +69,7 @@ pub(crate) fn create(board: &Board, name: &str, replicas: usize, flags: &[&str])
     board.docker(&[&words[..], &command].concat()).ok();
 }
 
-/// Where so many tasks run; they are removed again.
+/// Creates a service, returns the nodes of its tasks and removes it.
 fn homes(cluster: &Cluster, replicas: usize, flags: &[&str]) -> Vec<usize> {
     create(&cluster[0], "x", replicas, flags);
     let homes = cluster.settled(0, "x", replicas, &[]);
@@ -115,7 +116,7 @@ fn tasks_are_spread_and_limited(cluster: &Cluster) {
     assert_eq!(homes(cluster, 2, &radio), [2, 2]);
 }
 
-/// Tasks that wait say what is in their way, and run once it is not.
+/// Checks that pending tasks report the reason and start once it is resolved.
 fn what_does_not_fit_waits_and_says_why(cluster: &Cluster) {
     let cases: [(&[&str], usize, &str); 4] = [
         (
@@ -168,7 +169,7 @@ fn what_does_not_fit_waits_and_says_why(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "x"]).ok();
 }
 
-/// Larger for each successor.
+/// Checks that a fenced task gets a fencing token, and that its successor gets a larger one.
 fn a_fenced_task_has_its_token(cluster: &Cluster) {
     let flags = ["--label", "skep.fence=true", "--constraint"];
     let there = ["node.hostname==n1"];
@@ -192,7 +193,7 @@ fn a_fenced_task_has_its_token(cluster: &Cluster) {
     cluster[0].docker(&["service", "rm", "x"]).ok();
 }
 
-/// Nobody but its shim is there to stop it.
+/// With the agent dead, only the shim can stop the task.
 #[test]
 fn a_fenced_task_without_an_agent_ends_before_its_successor_runs() {
     let mut cluster = Cluster::of(1, 2);
@@ -217,7 +218,7 @@ fn a_fenced_task_without_an_agent_ends_before_its_successor_runs() {
     cluster.no_doubles(0, "x", 1);
 }
 
-/// Only where it is asked for is anything moved to a node that comes.
+/// Checks that only services with `skep.rebalance` move tasks to a node that becomes available.
 fn balance_is_kept_where_it_is_asked_for(cluster: &Cluster) {
     let set = |to: &str| {
         let words = ["node", "update", "--availability", to, "n2"];

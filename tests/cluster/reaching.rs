@@ -1,6 +1,6 @@
-//! Many services on two networks: every pair of tasks on one network reach
-//! each other by name and address, no pair across does, and names and
-//! balancers follow who dies and who comes.
+//! Runs many services on two networks. Tasks on the same network must reach each other by name and
+//! address, and tasks on different networks must not. DNS and load balancing must track tasks as
+//! they start and stop.
 
 use skep_tests::{Cluster, Task, resolve, until, within};
 use std::collections::BTreeSet;
@@ -8,19 +8,18 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 const NETWORKS: [&str; 2] = ["front", "back"];
-/// Services on each network, and replicas of each: enough that every board has
-/// some of all. `SKEP_CROWD=5x10` makes it ten services of ten, two minutes long.
+/// Services per network and replicas per service, enough to put every service on every node.
+/// `SKEP_CROWD=5x10` runs ten services of ten replicas, which takes two minutes.
 const CROWD: (usize, usize) = (2, 6);
-/// Longest that an answer may be kept.
+/// Maximum TTL of a DNS response.
 const TTL: Duration = Duration::from_secs(2);
-/// Names follow what the nodes tell each other within a second, and within
-/// this on a machine that others keep busy.
+/// Timeout for DNS to reflect a change on a busy machine. This normally takes under a second.
 const FOLLOWING: Duration = Duration::from_secs(15);
-/// A datagram is on its way so long, at most, on a machine that others use.
+/// Timeout for a UDP reply on a shared machine.
 const ANSWERING: Duration = Duration::from_secs(2);
-/// Who is silent so long does not answer.
+/// How long to wait before concluding that no reply will arrive.
 const SILENCE: Duration = Duration::from_millis(300);
-/// Flows, each led by chance: one of six is missed once in 10^11 times.
+/// Number of randomly balanced flows. They miss one of six backends once in 10^11 runs.
 const FLOWS: usize = 150;
 
 fn crowd() -> (usize, usize) {
@@ -33,7 +32,7 @@ fn crowd() -> (usize, usize) {
 }
 
 #[test]
-fn pairs_of_a_network_meet_and_names_follow() {
+fn networks_are_isolated_and_dns_tracks_tasks() {
     let (services, replicas) = crowd();
     let mut cluster = Cluster::of(1, 2);
     cluster.load("peer");
@@ -59,8 +58,8 @@ fn pairs_of_a_network_meet_and_names_follow() {
     dies_and_comes_back(&mut cluster, replicas);
 }
 
-/// They publish a port, so that all are on one more network, where nobody reaches
-/// more of them than that port.
+/// Creates a service. It publishes a port so that all tasks also share the ingress network, where
+/// only that port may be reachable.
 fn serve(cluster: &Cluster, name: &str, network: &str, replicas: usize) {
     let replicas = replicas.to_string();
     let words = ["service", "create", "-d", "--name", name, "-p", "9/udp"];
@@ -68,7 +67,8 @@ fn serve(cluster: &Cluster, name: &str, network: &str, replicas: usize) {
     cluster[0].docker(&[&words[..], &rest].concat()).ok();
 }
 
-/// By name, and under its own address. Called where `from` stands.
+/// Checks that `from` resolves and reaches every task, and that each sees its real source address.
+/// Must be called in the network namespace of `from`.
 fn meets_all(from: &Task, all: &[Task]) {
     for to in all {
         let told = until(&format!("{} knows {}", from.name, to.name), || {
@@ -82,13 +82,13 @@ fn meets_all(from: &Task, all: &[Task]) {
     }
 }
 
-/// Neither under their addresses on their network, nor by those that they have
-/// on their board, nor by name.
+/// Checks that tasks on another network are unreachable by overlay address, by node-local address
+/// and by name.
 fn meets_none(strangers: &[Task], service: &str) {
     let socket = socket(SILENCE);
     let addresses: BTreeSet<Ipv4Addr> = strangers.iter().flat_map(addresses).collect();
     for address in addresses {
-        // The kernel may refuse at once: that is no answer either.
+        // An immediate send error also counts as unreachable.
         drop(socket.send_to(b"ask", (address, 8000)));
     }
     let heard = socket.recv_from(&mut [0; 512]);
@@ -97,7 +97,7 @@ fn meets_none(strangers: &[Task], service: &str) {
     assert!(!told.is_known, "{service}: {told:?}");
 }
 
-/// All that a task has, but loopback.
+/// Returns a task's IPv4 addresses, excluding loopback.
 fn addresses(of: &Task) -> Vec<Ipv4Addr> {
     let told = skep_tests::run(&mut of.command(&["hostname", "-I"]));
     let words = told.ok().split(' ');
@@ -111,7 +111,7 @@ fn socket(patience: Duration) -> UdpSocket {
     socket
 }
 
-/// What a task at that address, or behind it, says: who asks, and who it is.
+/// Sends a datagram to a task or VIP. The reply holds the client's address and the task's hostname.
 fn ask(address: Ipv4Addr) -> Option<String> {
     let (socket, mut bytes) = (socket(ANSWERING), [0; 512]);
     socket.connect((address, 8000)).ok()?;
@@ -121,7 +121,7 @@ fn ask(address: Ipv4Addr) -> Option<String> {
     Some(told.trim().to_owned())
 }
 
-/// The tasks to which the service's own address leads.
+/// Returns the hostnames of the tasks that the service's VIP forwards to.
 fn answerers(from: &Task, service: &str) -> BTreeSet<String> {
     from.inside(|| {
         let told = resolve(service);
@@ -134,8 +134,7 @@ fn answerers(from: &Task, service: &str) -> BTreeSet<String> {
     })
 }
 
-/// Names and balancers on every board that runs say that these are there, and
-/// nobody else, a moment after they are.
+/// Waits until DNS and the load balancer on every running node use exactly `tasks`.
 fn are_known(cluster: &Cluster, service: &str, tasks: &[Task]) {
     let addresses: BTreeSet<Ipv4Addr> = tasks.iter().map(|task| task.address).collect();
     let hosts: BTreeSet<String> = tasks.iter().map(|task| task.hostname.clone()).collect();
@@ -154,10 +153,9 @@ fn are_known(cluster: &Cluster, service: &str, tasks: &[Task]) {
     }
 }
 
-/// Every board's names are what the board itself knows, and that is `tasks`: who
-/// is gone is named to nobody from the moment that it heard so. What a board
-/// starts, it starts after its names have followed all that it knew by then: so
-/// the first answer to who is new there must be right, however busy the machine.
+/// Checks that DNS on each node matches that node's own view, which must become `tasks`. A removed
+/// task must not resolve once the node knows of the removal. A node updates DNS before it starts a
+/// container, so a new container's first lookup must be correct however busy the machine is.
 fn names_follow(cluster: &Cluster, service: &str, tasks: &[Task]) {
     let addresses: BTreeSet<Ipv4Addr> = tasks.iter().map(|task| task.address).collect();
     let each = "{{.EndpointIP}} {{end}}";
@@ -182,7 +180,7 @@ fn names_follow(cluster: &Cluster, service: &str, tasks: &[Task]) {
     cluster[0].docker(&["service", "rm", "new"]).ok();
 }
 
-/// Who is scaled away is named to nobody any more, and who comes is.
+/// Scales a service down and up, and checks that DNS and load balancing follow.
 fn leaves_in_order(cluster: &Cluster, replicas: usize) {
     are_known(cluster, "front0", &cluster.tasks("front0", "front"));
     for count in [1, replicas] {
@@ -194,8 +192,8 @@ fn leaves_in_order(cluster: &Cluster, replicas: usize) {
     }
 }
 
-/// A board falls silent: its tasks are named no more as soon as the others know
-/// that it is gone. It comes back, and so do they.
+/// Powers off a node and checks that its tasks stop resolving once the failure is detected. After
+/// it returns, its new tasks must resolve.
 fn dies_and_comes_back(cluster: &mut Cluster, replicas: usize) {
     let tasks = cluster.tasks("front0", "front");
     let is_there = of_board(&tasks, 2).next().is_some();

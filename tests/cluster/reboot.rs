@@ -1,5 +1,5 @@
-//! A power cut and a boot: what was wanted is back, what was kept is kept. And
-//! an orderly shutdown, which ends with the containers.
+//! Checks that services and data survive a power cut, and that `--drain-on-exit` stops containers
+//! with the agent.
 
 use skep_tests::{Board, Lan, until};
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 #[test]
-fn services_and_volumes_are_back() {
+fn services_and_volumes_survive_a_power_cut() {
     let mut board = Board::start("one");
     board.load("web1");
     board.load("busybox");
@@ -78,7 +78,7 @@ fn services_and_volumes_are_back() {
         ])
         .ok();
 
-    // Twice: what the first boot writes must carry the second.
+    // Reboot twice, because the second boot depends on state written by the first.
     for boot in 1..=2 {
         board.reboot();
         replicas(&board, "x", "2/2");
@@ -108,9 +108,9 @@ fn services_and_volumes_are_back() {
     replicas(&board, "x", "3/3");
 }
 
-/// Each says that all is well when it is told to end, though it is not done.
+/// Both tasks exit with status 0 on SIGTERM although they have not finished.
 #[test]
-fn what_a_drained_agent_stopped_the_next_one_runs_again() {
+fn containers_stopped_by_drain_on_exit_restart_with_the_next_agent() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
     board.flags(&["--drain-on-exit"]);
     board.start_agent();

@@ -1,4 +1,5 @@
-//! Bad input: Docker's words and codes, and nothing half-made behind.
+//! Checks that bad input yields Docker's error messages and status codes, and leaves no partial
+//! state.
 
 use serde_json::json;
 use skep_tests::{Board, Client, Lan, run, sample_for, until, within};
@@ -8,8 +9,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Answers at a port of the board itself, as sshd or a web server does. The
-/// client closes first, so that nothing is left of the connection here.
+/// An HTTP server that occupies a host port, as sshd or a web server would. The client closes
+/// first, so no TIME_WAIT socket remains on the node.
 const SERVER: &str = r#"
     use Socket;
     socket(S, PF_INET, SOCK_STREAM, 0) && setsockopt(S, SOL_SOCKET, SO_REUSEADDR, 1)
@@ -21,10 +22,10 @@ const SERVER: &str = r#"
         close(C);
     }"#;
 
-/// A process has been gone for a minute, and its port is the service's.
+/// Timeout for a service to take over a port, which happens a minute after the host process exits.
 const LEAVING: Duration = Duration::from_secs(150);
 
-/// Whatever was refused, this is how the board looks after.
+/// Waits until no container, task directory, network namespace or veth is left.
 fn is_clean(board: &Board) {
     until("no container is left", || {
         board
@@ -38,7 +39,7 @@ fn is_clean(board: &Board) {
     until("no task folder is left", || {
         (count("tasks") == 0).then_some(())
     });
-    // The kernel's side is cleared beside the answer, a moment later.
+    // Kernel state is cleaned up asynchronously, shortly after the response.
     until("no network namespace and no veth is left", || {
         let netns = std::fs::read_dir(board.run_dir().join("netns")).map_or(0, Iterator::count);
         let links = board.run(&["ip", "-brief", "link", "show", "type", "veth"]);
@@ -48,7 +49,7 @@ fn is_clean(board: &Board) {
 }
 
 #[test]
-fn unknown_things() {
+fn unknown_objects_and_invalid_flags_are_rejected() {
     let board = Board::start("one");
     for client in Client::BOTH {
         let say = |words: &[&str]| board.client(client, words);
@@ -98,7 +99,7 @@ fn unknown_things() {
 }
 
 #[test]
-fn broken_requests() {
+fn malformed_api_requests_get_docker_status_codes() {
     let board = Board::start("one");
     for (method, path, body, status) in [
         ("POST", "/containers/create", "{", 400),
@@ -144,7 +145,7 @@ fn broken_requests() {
         assert_eq!(reply.status, status, "{method} {path}: {}", reply.text);
         assert!(reply.json["message"].is_string(), "{}", reply.text);
     }
-    // Go takes such an address, and many scripts have one.
+    // Go accepts unescaped JSON in a URL, and many scripts rely on that.
     let quoted = "/containers/json?filters={\"status\":[\"running\"]}";
     assert_eq!(board.api("GET", quoted, None).status, 200);
     let early = board.api("GET", "/services", None);
@@ -156,7 +157,7 @@ fn broken_requests() {
 }
 
 #[test]
-fn a_taken_port_names_its_owner() {
+fn port_conflict_error_names_the_owner() {
     let board = Board::start("one");
     board.load("web1");
     board
@@ -195,7 +196,7 @@ fn a_taken_port_names_its_owner() {
     for port in ["8000:8000", at_host] {
         create("z", port).refuses("port 8000/tcp is already in use on node one by container first");
     }
-    // It is free when the service is made, and taken when that has a task.
+    // The port is free when the service is created, but taken by the time it has a task.
     board.docker(&["stop", "-t", "0", "first"]).ok();
     create("z", at_host).ok();
     board.docker(&["start", "first"]).ok();
@@ -215,9 +216,9 @@ fn a_taken_port_names_its_owner() {
     is_clean(&board);
 }
 
-/// Whatever is published: else port 22 would be taken from who has only ssh.
+/// Otherwise publishing port 22 could lock out an operator who has only ssh access.
 #[test]
-fn a_process_of_the_board_keeps_its_port() {
+fn host_process_keeps_its_port_when_a_service_publishes_it() {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
     let server = board.program(&["perl", "-e", SERVER, "8022"]);
     until("it answers", || (board.visit(8022).code == 0).then_some(()));
@@ -233,7 +234,7 @@ fn a_process_of_the_board_keeps_its_port() {
         board.docker(&[&words[..], more, &["-p", "8022:8000", "web:1"]].concat())
     };
     create(&[]).refuses("port 8022/tcp is already in use on node one by perl");
-    // What is published at one address, each node decides for itself.
+    // For a port published on one address, each node checks for conflicts itself.
     let label = format!("skep.publish.8022={}", board.address());
     create(&["--label", &label]).ok();
     until("the operator is told", || {
@@ -251,7 +252,7 @@ fn a_process_of_the_board_keeps_its_port() {
 }
 
 #[test]
-fn commands_that_cannot_run() {
+fn commands_that_cannot_run_get_docker_errors_and_exit_codes() {
     let board = Board::start("one");
     board.load("busybox");
     let run = |words: &[&str]| board.docker(&[&["run", "--rm", "busybox"], words].concat());
@@ -305,7 +306,7 @@ fn commands_that_cannot_run() {
 }
 
 #[test]
-fn a_service_with_a_bad_task_says_why() {
+fn service_with_a_failing_task_reports_the_cause() {
     let board = Board::start("one");
     board.load("busybox");
     board.docker(&["swarm", "init"]).ok();
@@ -371,7 +372,7 @@ fn a_service_with_a_bad_task_says_why() {
 }
 
 #[test]
-fn an_image_for_another_machine() {
+fn image_for_another_platform_is_reported() {
     let board = Board::start("one");
     let archive = sample_for("busybox", "arm64");
     board
@@ -426,7 +427,7 @@ fn a_full_card() {
         board.docker(&[&run[..], &does].concat()).ok();
     }
     let filler = board.data().join("filler");
-    // To the last block: large pieces first, then small ones.
+    // Fill the disk to the last block, with large writes and then small ones.
     for piece in ["bs=64k", "bs=1k"] {
         let of = format!("of={}", filler.display());
         let words = ["if=/dev/zero", "oflag=append", "conv=notrunc", piece];
@@ -450,7 +451,7 @@ fn a_full_card() {
         "{}",
         create.text
     );
-    // Either may be what fills it.
+    // Stop and kill must work, because either container could be the one filling the disk.
     board.docker(&["stop", "-t", "1", "stopped"]).ok();
     board.docker(&["kill", "killed"]).ok();
     assert_eq!(board.docker(&["ps", "-q"]).ok(), "");
@@ -467,7 +468,8 @@ fn a_full_card() {
     is_clean(&board);
 }
 
-/// As where a container without a limit forks until the kernel refuses everybody.
+/// Simulates thread exhaustion, as when a container without a PID limit forks until the kernel
+/// refuses all new processes.
 #[test]
 fn no_threads() {
     let board = Board::start("one");
@@ -495,7 +497,7 @@ fn no_threads() {
         let log = board.log();
         log.contains("the system refuses threads").then_some(())
     });
-    // What takes no thread is answered.
+    // Requests that need no thread are still served.
     assert_eq!(board.api("GET", "/nosuch", None).status, 404);
     assert!(!images.is_over(), "{}", images.said());
 

@@ -1,12 +1,12 @@
-//! Nodes that the cluster does not want any more: refused by all, and told so.
+//! Checks that a removed node is rejected by the swarm and learns why.
 
 use skep_tests::{Cluster, until};
 
 const REMOVED: &str = "This node was removed from its swarm";
 
 #[test]
-fn a_removed_node_is_out_wherever_it_was() {
-    // 1 is removed while it is off, 2 while it runs; 3 looks on.
+fn removed_node_is_evicted_whether_online_or_offline() {
+    // Node 1 is removed while offline and node 2 while running. Node 3 observes.
     let mut cluster = Cluster::of(1, 3);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 4);
@@ -31,8 +31,8 @@ fn removals_are_looked_at(cluster: &Cluster) {
     assert_eq!(cluster.nodes().expect("told").len(), 4);
 }
 
-/// Its card says that it is a member with a task to run. The others refuse it;
-/// the manager tells it why.
+/// The node's disk still records its membership and a task. The other nodes reject it, and the
+/// manager sends it the reason.
 fn removed_while_off(cluster: &mut Cluster) {
     let id = cluster.id_of(1);
     cluster[1].power_off();
@@ -45,7 +45,7 @@ fn removed_while_off(cluster: &mut Cluster) {
     }
     cluster[1].docker(&["swarm", "leave"]).ok();
     assert_eq!(cluster[1].info("{{.Swarm.LocalNodeState}}"), "inactive");
-    // With a token it is welcome, as who it was.
+    // With a join token it can rejoin under the same ID.
     cluster.join(1, "worker").ok();
     assert_eq!(cluster.id_of(1), id);
     cluster.sees(3, 1, "ready", |node| node.status == "Ready");
@@ -53,7 +53,7 @@ fn removed_while_off(cluster: &mut Cluster) {
     assert_eq!(cluster.settled(0, "s", 8, &[]), [0, 0, 1, 1, 2, 2, 3, 3]);
 }
 
-/// Nobody answers it from then on, and it stops what it ran.
+/// Checks that the swarm stops serving a removed node, and that the node stops its tasks.
 fn removed_while_it_runs(cluster: &Cluster) {
     cluster[3].docker(&["node", "rm", "--force", "n2"]).ok();
     cluster.settled(0, "s", 8, &[2]);
@@ -81,6 +81,6 @@ fn is_told(cluster: &Cluster, number: usize) {
     board
         .docker(&["swarm", "init"])
         .refuses("This node is already part of a swarm");
-    // Its own containers are its own matter.
+    // Standalone containers still work.
     board.docker(&["run", "--rm", "busybox", "true"]).ok();
 }

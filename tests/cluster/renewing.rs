@@ -1,4 +1,4 @@
-//! A certificate comes of age while its agent runs, and nothing else happens.
+//! Checks that an otherwise idle agent renews its certificate on time.
 
 use crate::crossing::has_new_root;
 use skep_tests::{Board, Cluster, run, within};
@@ -7,12 +7,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Seconds that a certificate holds here. No swarm issues one for less than an hour.
+/// Certificate lifetime in this test, in seconds. A swarm never issues one for less than an hour.
 const LIFE: u64 = 60;
 
-/// With an authority's key and a life: signs the certificate on its input anew, for so
-/// many seconds from now, and prints it. Without: prints when that one was signed, and
-/// when it ends. Certificates begin an hour before they are signed.
+/// Script that takes a PEM certificate. Given also a CA key and a lifetime in seconds, it reissues
+/// the certificate and prints it. Otherwise it prints the signing and expiry times. Certificates
+/// are valid from one hour before they are signed.
 const CERTIFICATE: &str = r#"
 import calendar, datetime as d, sys
 from cryptography import x509
@@ -37,14 +37,14 @@ fn certificate(board: &Board, words: &[&str]) -> String {
     told.ok().to_owned()
 }
 
-/// When a board's certificate was signed and when it ends, in seconds since 1970.
+/// Returns the signing and expiry times of a node's certificate, in Unix seconds.
 fn validity(board: &Board) -> (u64, u64) {
     let told = certificate(board, &[]);
     let mut times = told.lines().map(|time| time.parse().expect("seconds"));
     times.next().zip(times.next()).expect("both are told")
 }
 
-/// Gives a board a certificate for [`LIFE`] of the authority in `office`.
+/// Replaces a node's certificate with one that is valid for [`LIFE`], signed by the CA in `office`.
 fn shorten(board: &mut Board, office: &Path) {
     board.stop_agent();
     let key = office.join("ca.key").display().to_string();
@@ -57,7 +57,7 @@ fn shorten(board: &mut Board, office: &Path) {
 }
 
 #[test]
-fn certificates_are_renewed_after_half_of_their_life_and_before_its_end() {
+fn certificates_are_renewed_in_the_second_half_of_their_lifetime() {
     let mut cluster = Cluster::of(2, 1);
     let office = cluster[0].folder();
     let make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900 \
@@ -80,7 +80,7 @@ fn certificates_are_renewed_after_half_of_their_life_and_before_its_end() {
     cluster.sleepers(0, "s", 3);
     cluster.settled(0, "s", 3, &[]);
 
-    // The leader issues its own; the other manager and the worker ask for theirs.
+    // The leader issues its own certificate. The other manager and the worker request theirs.
     let short = [0, 1, 2].map(|number| {
         shorten(&mut cluster[number], &office);
         validity(&cluster[number])

@@ -1,10 +1,9 @@
-//! A fleet that rolls: to another version of the binary and back, and to
-//! another root certificate. What answers goes on, and commands are taken on
-//! every node whatever the others are.
+//! Tests a rolling upgrade, a rolling downgrade and a root CA rotation. Services must keep
+//! responding, and every node must accept commands in a mixed-version cluster.
 //!
-//! The other version is a build of its own, with the feature `next`: it speaks
-//! a later version of the wire to its like, says something there that ours
-//! cannot read, and has a part in its gossip that ours does not know.
+//! The other version is a separate build with the feature `next`. Between such nodes it uses a
+//! newer wire version and sends a message that the current version cannot decode. It also gossips a
+//! field that the current version does not know.
 
 use skep_tests::{Cluster, Lan, Node, skep, skep_next, until};
 use std::path::Path;
@@ -12,16 +11,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 const NODES: usize = 4;
-/// An agent that has just begun leads on as the one before it for eight seconds
-/// at most.
+/// Longer than the 8 seconds for which a restarted agent may keep using its predecessor's
+/// forwarding rules.
 const SETTLED: Duration = Duration::from_secs(10);
-/// In the log of a node of the next version, of another one.
+/// Logged by a `next` node when another `next` node sends it the new message.
 const NEXT_SAID: &str = "says: something of the next version";
-/// In the log of a node that was sent what it does not know.
+/// Logged by a node that receives something that it cannot decode.
 const NOT_UNDERSTOOD: [&str; 3] = ["cannot be read", "refused a stream", "does not read"];
 
 #[test]
-fn versions_and_roots_are_replaced_while_a_service_answers() {
+fn services_stay_up_during_upgrade_downgrade_and_root_rotation() {
     let mut cluster = Cluster::of(3, 1);
     cluster.load("web1");
     let words = [
@@ -29,7 +28,7 @@ fn versions_and_roots_are_replaced_while_a_service_answers() {
     ];
     let port = ["--publish", "8000:8000", "web:1"];
     cluster[0].docker(&[&words[..], &port].concat()).ok();
-    // Most nodes lead elsewhere for it.
+    // This service has one task, so most nodes forward its traffic to another node.
     let words = ["service", "create", "-d", "--name", "one"];
     let port = ["--publish", "8001:8000", "web:1"];
     cluster[0].docker(&[&words[..], &port].concat()).ok();
@@ -57,10 +56,10 @@ fn versions_and_roots_are_replaced_while_a_service_answers() {
     assert_eq!(before, containers(&cluster), "every task was waited for");
 }
 
-/// It leads to where the task is, also when its agent is killed before its card
-/// says that there is such a service.
+/// The node keeps forwarding to the task, even if its agent is killed before the service is written
+/// to its disk.
 #[test]
-fn a_node_that_runs_nothing_answers_while_its_agent_is_replaced() {
+fn node_without_tasks_keeps_forwarding_while_its_agent_restarts() {
     let mut cluster = Cluster::of(3, 1);
     cluster.load("web1");
     let words = ["service", "create", "-d", "--name", "web", "--constraint"];
@@ -88,8 +87,7 @@ fn a_node_that_runs_nothing_answers_while_its_agent_is_replaced() {
     });
 }
 
-/// Asks for all of these pages, again and again, until `act` is done: each comes
-/// every time.
+/// Requests all `urls` in a loop while `act` runs, and asserts that no request fails.
 pub(crate) fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
     let (is_over, asked, failed) = (
         AtomicBool::new(false),
@@ -109,7 +107,7 @@ pub(crate) fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
                 }
             }
         });
-        // Else the other thread would ask for ever.
+        // Stop the request thread even if `act` panics.
         let _over = Over(&is_over);
         act();
     });
@@ -121,10 +119,10 @@ pub(crate) fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
     );
 }
 
-/// An agent that is stopped says that it is back soon; one that is killed is
-/// noticed at once.
+/// An agent that stops gracefully announces that it will be back soon. A killed agent is marked
+/// down at once.
 #[test]
-fn who_stops_is_waited_for_and_who_crashes_is_not() {
+fn stopped_agent_keeps_its_tasks_but_a_crashed_one_does_not() {
     let mut cluster = Cluster::of(1, 2);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 3);
@@ -148,7 +146,7 @@ fn who_stops_is_waited_for_and_who_crashes_is_not() {
     assert!(now.ok().contains(&container), "the same container: {now}");
 }
 
-/// Those of the service, on each node.
+/// Returns the IDs of the running containers on each node.
 fn containers(cluster: &Cluster) -> Vec<String> {
     let ps = ["ps", "-q", "--no-trunc"];
     let boards = (0..NODES).map(|number| cluster[number].docker(&ps));
@@ -163,7 +161,7 @@ impl Drop for Over<'_> {
     }
 }
 
-/// Every node, one after the other, gets that binary. In between all is mixed.
+/// Switches the nodes to `binary` one at a time, and checks each mixed-version state.
 fn roll(cluster: &mut Cluster, binary: &Path, label: &str) {
     for number in 0..NODES {
         cluster[number].upgrade(binary);
@@ -186,7 +184,7 @@ fn roll(cluster: &mut Cluster, binary: &Path, label: &str) {
     }
 }
 
-/// What only they know is said, once there are two.
+/// Checks that `next` nodes send each other the message that only they understand.
 fn next_versions_speak_as_such(cluster: &Cluster) {
     let version = cluster[3].docker(&["version", "--format", "{{.Server.Version}}"]);
     assert!(version.ok().ends_with("-next"), "{version}");
@@ -197,11 +195,11 @@ fn next_versions_speak_as_such(cluster: &Cluster) {
     }
 }
 
-/// What only a later version reads is refused until every manager reads it. A
-/// manager whose binary is put back afterwards goes on with no other tables
-/// than the rest: it stops, says so, and is itself again when it is upgraded.
+/// A change that only a newer version can decode is rejected until all managers support it. A
+/// manager that is downgraded afterwards must not diverge from the others. It stops participating
+/// in Raft, reports why, and recovers when it is upgraded.
 #[test]
-fn a_manager_that_cannot_read_the_log_says_so_and_waits_for_its_upgrade() {
+fn manager_that_cannot_read_the_log_reports_it_and_waits_for_an_upgrade() {
     let mut cluster = Cluster::of(3, 0);
     cluster.load("busybox");
     cluster.sleepers(0, "s", 3);
@@ -216,7 +214,7 @@ fn a_manager_that_cannot_read_the_log_says_so_and_waits_for_its_upgrade() {
     }
     let leader = cluster.leader_but(&[old]);
     cluster.sees(leader, old, "back", Node::is_reachable);
-    // The label that a build with the feature `next` makes such a change for.
+    // In a `next` build, this label produces a change that the current version cannot decode.
     let name = cluster[old].hostname().to_owned();
     let change = ["node", "update", "--label-add", "skep.next=3", &name];
     let first = format!("which some do not read: upgrade {name} first");
@@ -243,7 +241,7 @@ fn a_manager_that_cannot_read_the_log_says_so_and_waits_for_its_upgrade() {
     let inspect = ["node", "inspect", "-f", "{{.Status.Message}}", &name];
     let message = cluster[leader].docker(&inspect);
     assert!(message.ok().contains("upgrade this node"), "{message}");
-    // The others go on, and it does as they say and passes on what it is asked.
+    // The other managers continue. The downgraded one keeps its tasks and forwards requests.
     cluster.writes(leader, "s", "without");
     cluster.writes(old, "s", "passed-on");
     assert_eq!(cluster[old].docker(&["ps", "-q"]).ok(), container);

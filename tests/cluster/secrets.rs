@@ -1,15 +1,15 @@
-//! Secrets and configs: with the tasks that name them, in memory, and nowhere
-//! else.
+//! Checks that secrets and configs reach only the tasks that use them, and are kept in memory
+//! there.
 
 use skep_tests::{Board, Client, Cluster, tells, until};
 
 const FIRST: &str = "opensesame-one";
 const SECOND: &str = "opensesame-two";
-/// What the container sees of its files.
+/// Prints the secret, the config, and the secret's mode and owner.
 const LOOK: &str = "cat /run/secrets/pass /etc/app.conf; stat -c %a:%u /run/secrets/pass";
 
 #[test]
-fn tasks_have_their_secrets_also_without_managers_and_no_card_has_any() {
+fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
     let mut cluster = Cluster::of(1, 2);
     cluster.load("busybox");
     keep(&cluster[0], "secret", &["first"], FIRST);
@@ -54,7 +54,7 @@ fn tasks_have_their_secrets_also_without_managers_and_no_card_has_any() {
     }
     docker(&cluster[0], "secret rm first");
 
-    // Nobody is there who could give it again.
+    // With the manager down, the worker cannot fetch the secret again.
     cluster[0].kill_agent();
     cluster[1].kill_agent();
     cluster[1].start_agent();
@@ -66,8 +66,8 @@ fn tasks_have_their_secrets_also_without_managers_and_no_card_has_any() {
     });
 }
 
-/// The next attempt's container is made while the delay before it runs: a power
-/// cut takes the files from it, and nothing else.
+/// The next task's container is created during the restart delay. A power cut loses its secret
+/// files but not the container.
 #[test]
 fn a_container_made_before_a_power_cut_has_its_secret_after_it() {
     let mut cluster = Cluster::of(1, 0);
@@ -95,7 +95,7 @@ fn docker(board: &Board, words: &str) {
     board.docker(&words).ok();
 }
 
-/// Has the swarm keep a secret or config.
+/// Creates a secret or config and checks that `inspect` shows the content only for a config.
 fn keep(board: &Board, kind: &str, words: &[&str], content: &str) {
     let words = [&[kind, "create"], words, &["-"]].concat();
     let client = if kind == "config" || words.contains(&"second") {
@@ -109,7 +109,7 @@ fn keep(board: &Board, kind: &str, words: &[&str], content: &str) {
     assert_eq!(kept.ok().trim().len(), 25, "an id");
 }
 
-/// The container that runs on a board.
+/// Returns the ID of the container running on the node, if any.
 fn task(board: &Board) -> Option<String> {
     let list = board.docker(&["ps", "-q", "--no-trunc"]);
     list.ok().lines().next().map(str::to_owned)

@@ -1,5 +1,5 @@
-//! Seven nodes, five of them managers: one story of all that a shelf with bad
-//! power does to them. Three managers bear one loss, five bear two.
+//! Runs one long scenario of power failures on seven nodes, five of them managers. Five managers
+//! tolerate two failures, whereas three tolerate one.
 
 use skep_tests::{Cluster, Node, until};
 
@@ -7,7 +7,7 @@ const NO_LEADER: &str = "The swarm does not have a leader";
 const EVERYWHERE: [usize; 7] = [0, 1, 2, 3, 4, 5, 6];
 
 #[test]
-fn five_managers_of_seven_nodes_bear_two_losses() {
+fn five_managers_of_seven_nodes_tolerate_two_failures() {
     let mut cluster = Cluster::of(5, 2);
     cluster.load("busybox");
     cluster.sleepers(6, "s", 7);
@@ -27,7 +27,8 @@ fn five_managers_of_seven_nodes_bear_two_losses() {
     every_node_loses_power(&mut cluster);
 }
 
-/// The agent of one, the whole node of the next: three of five are a quorum.
+/// Kills the leader's agent, then powers off the next leader. The remaining three managers are a
+/// quorum.
 fn two_leaders_are_lost(cluster: &mut Cluster) -> [usize; 2] {
     let first = cluster.leader();
     cluster[first].kill_agent();
@@ -36,13 +37,13 @@ fn two_leaders_are_lost(cluster: &mut Cluster) -> [usize; 2] {
     cluster[second].power_off();
     cluster.leader_but(&[first, second]);
     cluster.writes(6, "s", "second");
-    // Its agent is gone, its container is not; another is told to run instead.
+    // The first node's container still runs without its agent, but the task is rescheduled anyway.
     cluster.settled(6, "s", 7, &[first, second]);
     [first, second]
 }
 
-/// Two of five are none: what runs is kept up, what is asked for is refused.
-/// One that comes back is enough.
+/// Kills a third manager. Without quorum, tasks are still restarted but writes are rejected. One
+/// returning manager restores quorum.
 fn the_majority_is_lost(cluster: &mut Cluster, lost: [usize; 2]) -> usize {
     let third = cluster.leader_but(&lost);
     cluster[third].kill_agent();
@@ -66,7 +67,7 @@ fn the_majority_is_lost(cluster: &mut Cluster, lost: [usize; 2]) -> usize {
     third
 }
 
-/// Each way: a leader that does not hear one, and one that does not hear it.
+/// Drops packets from a follower to the leader, then from the leader to a follower.
 fn links_between_managers_are_cut(cluster: &Cluster) {
     let leader = cluster.leader();
     let others: Vec<usize> = (0..5).filter(|number| *number != leader).collect();
@@ -92,7 +93,7 @@ fn the_leader_is_demoted_and_drained(cluster: &Cluster) {
     cluster.leader_but(&[leader]);
     cluster.sees(6, leader, "a worker", |node| node.manager.is_empty());
     let drain = ["node", "update", "--availability", "drain", name];
-    // Asked on the node that it is about.
+    // Send the request to the node that is being drained.
     cluster[leader].docker(&drain).ok();
     cluster.settled(leader, "s", 7, &[leader]);
     until("it is empty", || {
@@ -102,7 +103,8 @@ fn the_leader_is_demoted_and_drained(cluster: &Cluster) {
     cluster.sees(6, leader, "take part", Node::is_reachable);
 }
 
-/// All seven at once: what was acknowledged is there again, and runs once.
+/// Cuts power to all seven nodes at once. Acknowledged writes must survive, and no task may run
+/// twice.
 fn every_node_loses_power(cluster: &mut Cluster) {
     cluster.power_cut();
     let leader = cluster.leader();

@@ -1,18 +1,17 @@
-//! The redis stack: six servers that a job makes known to each other by
-//! `tasks.redis`, and that share the keys: each must know and reach every other
-//! by the address it has itself.
+//! Tests a Redis Cluster stack. A job discovers six servers through `tasks.redis` and joins them.
+//! Each server must reach every other at that server's own address.
 
 use crate::tutorials::{deploy, page};
 use crate::voting::{self, says};
 use skep_tests::{Client, Cluster, until};
 
-/// Three that answer, and one that follows for each.
+/// Three primaries, each with one replica.
 const SERVERS: usize = 6;
-/// Keys that are set: enough for each third of them to hold some.
+/// Number of keys to set, enough for each of the three shards to hold some.
 const KEYS: usize = 40;
 
 #[test]
-fn redis_votes_and_shards() {
+fn redis_voting_app_and_cluster_work() {
     let cluster = Cluster::of(1, 2);
     cluster.load("redis");
     voting::story(&cluster);
@@ -29,7 +28,7 @@ fn story(cluster: &Cluster) {
             info.contains("cluster_state:ok").then_some(())
         });
     }
-    // Any of them is asked, by the service's address, and names who has the key.
+    // Requests to the VIP reach any server, which redirects to the key's owner.
     let sets = (0..KEYS).map(|key| format!("redis-cli -c -h redis SET key{key} {key};"));
     let gets = (0..KEYS).map(|key| format!("redis-cli -c -h redis GET key{key};"));
     let redirected = format!(

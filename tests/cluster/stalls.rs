@@ -60,7 +60,7 @@ fn stalls_on_all_links_restart_no_task_and_fail_no_write() {
     let services = cluster[0].skep(&["service", "ls", "-q"]);
     assert_eq!(services.lines().len(), writes + 1);
 
-    // A node that really is gone is replaced, and the leader logs why.
+    // The task of a node that really is gone is rescheduled, and the leader logs why.
     let leader = cluster.leader();
     let (began, name) = (Instant::now(), cluster[3].hostname().to_owned());
     cluster[3].power_off();

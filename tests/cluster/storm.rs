@@ -1,20 +1,21 @@
-//! Everything at once: commands and deaths. What was acknowledged holds.
+//! Sends random commands while nodes crash, and checks that every acknowledged command takes
+//! effect.
 
 use skep_tests::{Board, Cluster, within};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Commands that are given while nodes die.
+/// Number of commands to send.
 const COMMANDS: usize = 200;
-/// A node goes, or comes back, every so many of them.
+/// A node fails or returns once per this many commands.
 const DEATH_EVERY: usize = 12;
-/// For everything to be as it was said to be, once all nodes are back.
+/// Timeout for reaching the expected state once all nodes are back.
 const SETTLING: Duration = Duration::from_secs(90);
-/// Services that there are at most at a time: each is a container.
+/// Maximum number of services at a time, which bounds the number of containers.
 const SERVICES_MAX: usize = 8;
 
-/// What may be true of a service: each its replicas, `None` where it may not
-/// be there. More than one where a command was not acknowledged.
+/// The possible replica counts of each service. `None` means that the service does not exist. There
+/// are several possibilities after an unacknowledged command.
 type Wanted = BTreeMap<String, Vec<Option<usize>>>;
 
 #[test]
@@ -53,7 +54,7 @@ fn nothing_acknowledged_is_lost_while_nodes_die() {
     });
 }
 
-/// Gives one command. Returns whether it was acknowledged.
+/// Sends one random command. Returns whether it was acknowledged.
 fn command(board: &Board, chance: &mut Chance, number: usize, wanted: &mut Wanted) -> bool {
     let names: Vec<String> = wanted
         .iter()
@@ -102,7 +103,8 @@ fn command(board: &Board, chance: &mut Chance, number: usize, wanted: &mut Wante
     done.code == 0
 }
 
-/// One node at a time: three managers bear one.
+/// Restores the failed node, or fails a random one if all are up. Three managers tolerate only one
+/// failure.
 fn die_or_return(cluster: &mut Cluster, chance: &mut Chance, down: Option<usize>) -> Option<usize> {
     if let Some(number) = down {
         come_back(cluster, number);
@@ -118,12 +120,12 @@ fn die_or_return(cluster: &mut Cluster, chance: &mut Chance, down: Option<usize>
 }
 
 fn come_back(cluster: &mut Cluster, number: usize) {
-    // Harmless to one that was only killed.
+    // This also works for a node whose agent was only killed.
     cluster[number].power_off();
     cluster[number].power_on();
 }
 
-/// Names and wanted replicas, as the swarm tells.
+/// Returns the desired replica count of each service, as the swarm reports it.
 fn told(cluster: &Cluster) -> Option<BTreeMap<String, usize>> {
     let ran = cluster[0].docker(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]);
     let parsed = ran.lines().into_iter().map(|line| {
@@ -135,7 +137,7 @@ fn told(cluster: &Cluster) -> Option<BTreeMap<String, usize>> {
     all.filter(|_| ran.code == 0)
 }
 
-/// Numbers from a seed.
+/// A seeded xorshift random number generator.
 struct Chance(u64);
 
 impl Chance {
