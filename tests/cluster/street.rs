@@ -1,20 +1,20 @@
-//! What overlays and ports have to do with the boards' own wire: containers on
-//! it, ports at one interface, a path of their own for containers' frames.
+//! Tests features that depend on the nodes' physical network: macvlan, ports bound to one
+//! interface, a separate data path, and path MTU.
 
 use crate::networks::{asks, tasks};
 use skep_tests::{Board, Cluster, Task, until, within};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-/// Bytes of IPv4 and UDP before what a datagram says.
+/// Size of the IPv4 and UDP headers, in bytes.
 const HEADERS: usize = 28;
-/// Who hears nothing for so long is sent another datagram.
+/// How long to wait for a datagram before sending another.
 const SILENCE: Duration = Duration::from_millis(300);
-/// Nodes look every ten seconds at what gets through to the others.
+/// Timeout for path MTU discovery. Nodes probe their peers every 10 seconds.
 const FINDING: Duration = Duration::from_secs(60);
 
 #[test]
-fn ports_are_where_their_interface_is() {
+fn ports_published_on_an_interface_follow_its_addresses() {
     let cluster = Cluster::of(1, 0);
     cluster.load("web1");
     let board = &cluster[0];
@@ -62,7 +62,8 @@ fn ports_are_where_their_interface_is() {
     }
 }
 
-/// In either mode, of addresses that the board has the one that is named.
+/// Checks that a port published on one address is reachable only there, in both ingress and host
+/// mode.
 fn at_one_address(board: &Board) {
     let create = "service create -d --name fixed --label skep.publish.8002=10.99.0.1 \
                   -p 8002:8000 --label skep.publish.8003=10.99.0.1 \
@@ -83,9 +84,9 @@ fn at_one_address(board: &Board) {
     board.docker(&["service", "rm", "fixed"]).ok();
 }
 
-/// Each board gives out its own range of the street's addresses.
+/// Each node allocates from its own range of the LAN's addresses.
 #[test]
-fn a_services_tasks_stand_in_the_street() {
+fn macvlan_tasks_get_addresses_on_the_lan() {
     let cluster = Cluster::of(1, 2);
     cluster.load("web1");
     for number in 0..3 {
@@ -120,7 +121,7 @@ fn a_services_tasks_stand_in_the_street() {
 }
 
 #[test]
-fn containers_frames_take_a_path_of_their_own() {
+fn overlay_traffic_uses_the_data_path_address_and_port() {
     let cluster = Cluster::apart(3);
     cluster.load("web1");
     let path = |number: usize| format!("10.79.0.{}", 2 + number);
@@ -153,7 +154,7 @@ fn containers_frames_take_a_path_of_their_own() {
             asks(&cluster, &tasks[0], to).then_some(())
         });
     }
-    // A node tells of its path a moment after it has joined.
+    // A node announces its data path address shortly after it joins.
     until("the tunnels end at the other addresses", || {
         let entries = cluster[0].run(&["bridge", "fdb", "show"]);
         let lines = entries.ok().lines();
@@ -173,7 +174,7 @@ fn containers_frames_take_a_path_of_their_own() {
         assert!(ports > 0, "{links}");
     }
     let tasks = cluster.tasks_of("web-front", "front", 3);
-    // The last one's board has a smaller link than the others.
+    // The last task's node has a smaller MTU than the others.
     for (from, to) in [(&tasks[0], &tasks[2]), (&tasks[2], &tasks[0])] {
         until("a packet of full size arrives", || {
             sends_whole(from, to).then_some(())
@@ -181,9 +182,9 @@ fn containers_frames_take_a_path_of_their_own() {
     }
 }
 
-/// As over a VPN whose routers say nothing of what they drop.
+/// Simulates a VPN whose routers drop large packets without sending ICMP errors.
 #[test]
-fn overlays_get_through_where_large_packets_are_lost() {
+fn overlay_mtu_adapts_to_a_path_that_drops_large_packets() {
     let cluster = Cluster::apart(2);
     cluster[1].narrow_cable(1300);
     cluster.init();
@@ -211,12 +212,12 @@ fn overlays_get_through_where_large_packets_are_lost() {
     within(FINDING, "a large page comes", || {
         comes(&found[1], "large").then_some(())
     });
-    // Whoever was told another size keeps it, and it is too large.
+    // A network with an explicit MTU keeps it, even though it is too large.
     assert!(comes(&told[1], "index.html"));
     assert!(!comes(&told[1], "large"));
 }
 
-/// Whether a datagram arrives that is as large as the sender's interface takes.
+/// Returns whether a datagram that fills the sender's MTU arrives.
 fn sends_whole(from: &Task, to: &Task) -> bool {
     let shown = skep_tests::run(&mut from.command(&["ip", "-o", "link", "show", "eth0"]));
     let mtu = shown.ok().split(" mtu ").nth(1);

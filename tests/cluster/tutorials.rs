@@ -1,8 +1,6 @@
-//! What Swarm's tutorials have people try, over three nodes: the voting app
-//! with its page in Python, a real queue and a real database, words that many
-//! tasks find in another, a shop that rolls out under its customers, a gateway
-//! that makes services from inside its container, and Prometheus, which finds all
-//! of it.
+//! Runs common Swarm tutorials on three nodes: the voting app (Python front end, Redis and
+//! PostgreSQL), the wordsmith app, a rolling update under load, a gateway that creates services
+//! from inside its container, and Prometheus service discovery.
 
 use crate::voting::reaches;
 use skep_tests::{Beside, Client, Cluster, Ran, root, run, until, within};
@@ -12,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// A gateway's way to the API: a request on the socket that it has mounted.
+/// Script that creates a service through the mounted API socket.
 const GATEWAY: &str = r#"
     socket(S, 1, 1, 0) && connect(S, pack("S a*", 1, "/var/run/docker.sock\0")) or die "$!";
     my $body = '{"Name":"function","TaskTemplate":{"ContainerSpec":{"Image":"peer:1"}}}';
@@ -22,12 +20,12 @@ const GATEWAY: &str = r#"
     sleep;
 "#;
 
-/// An update whose tasks are found unhealthy, and the way back. It takes 25
-/// seconds on a machine that has nothing else to do.
+/// Timeout for an update with unhealthy tasks and its rollback. This takes 25 seconds on an idle
+/// machine.
 const ROLLING: Duration = Duration::from_secs(150);
 
 #[test]
-fn what_tutorials_have_people_try_works_unchanged() {
+fn swarm_tutorials_work_unchanged() {
     let cluster = Cluster::of(1, 2);
     for image in ["redis", "postgres", "nginx", "peer", "python"] {
         cluster.load(image);
@@ -39,7 +37,7 @@ fn what_tutorials_have_people_try_works_unchanged() {
     prometheus_finds_every_task(&cluster);
 }
 
-/// `stack deploy` of one of the files beside this one, with variables.
+/// Deploys `tests/cluster/stacks/STACK.yml` with the given environment variables.
 pub(crate) fn deploy(
     cluster: &Cluster,
     client: Client,
@@ -54,7 +52,7 @@ pub(crate) fn deploy(
     run(command.arg(file).arg(stack))
 }
 
-/// Waits until so many tasks of a service run.
+/// Waits until the service has `replicas` running tasks.
 fn running(cluster: &Cluster, service: &str, replicas: usize) {
     let filter = format!("name={service}");
     let wanted = format!("{replicas}/{replicas}");
@@ -71,7 +69,7 @@ fn running(cluster: &Cluster, service: &str, replicas: usize) {
     });
 }
 
-/// What a board shows of what the file `serve` serves.
+/// Fetches the CGI page of the `serve` script through a node's published port.
 pub(crate) fn page(cluster: &Cluster, board: usize, port: u16, query: &str) -> String {
     let address = cluster[board].address();
     let url = format!("http://{address}:{port}/cgi-bin/page?{query}");
@@ -166,7 +164,7 @@ fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
         for tag in ["shop:1", "shop:2"] {
             cluster[board].docker(&["tag", "nginx:sample", tag]).ok();
         }
-        // Nothing in it answers as a shop does.
+        // This image fails the shop's health check.
         cluster[board]
             .docker(&["tag", "peer:1", "shop:broken"])
             .ok();
@@ -209,7 +207,7 @@ fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
         let format = "{{.UpdateStatus.State}} {{.Spec.TaskTemplate.ContainerSpec.Image}}";
         within(ROLLING, &format!("the update to {tag} is {state}"), || {
             let told = cluster[0].docker(&[&words[..], &[format]].concat()).out;
-            // The client pins what it deploys by a digest.
+            // Match a prefix, because the client appends the image's digest.
             told.starts_with(&format!("{state} {image}")).then_some(())
         });
     };
@@ -225,7 +223,7 @@ fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
 
 fn a_gateway_makes_services_from_inside(cluster: &Cluster) {
     let usual = Path::new("/var/run/docker.sock");
-    // Where this machine has Docker, that one is Docker's.
+    // If this machine runs Docker, the usual path is Docker's socket, so use the node's own.
     let socket = match usual.exists() {
         true => cluster[0].socket(),
         false => usual.to_owned(),
@@ -275,7 +273,7 @@ fn prometheus_finds_every_task(cluster: &Cluster) {
         all.filter_map(of).collect::<BTreeSet<_>>()
     };
     let id = |one: &serde_json::Value| one["ID"].as_str().map(str::to_owned);
-    // What has no address cannot be asked for figures.
+    // A task without an address cannot be scraped.
     let led_to = |task: &serde_json::Value| {
         let has_address = task["NetworksAttachments"]
             .as_array()

@@ -1,15 +1,15 @@
-//! The voting app's two networks, with a real redis for what is asked and what
-//! is counted: who is on one of them reaches nobody on the other.
+//! Tests the isolation of the voting app's two networks, with Redis as both the queue and the
+//! database.
 
 use skep_tests::{Cluster, Task, try_resolve, until};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// What redis listens at.
+/// The Redis port.
 const PORT: u16 = 6379;
-/// A connection to who is there is made in this time.
+/// Timeout for connecting to a reachable task.
 const CONNECTING: Duration = Duration::from_secs(1);
-/// One vote after the other from the queue to the count, for ever.
+/// Script that moves votes from the queue to the database, forever.
 const WORKER: &str = "while :; do vote=$(redis-cli -h redis --raw BLPOP votes 1 | tail -n 1); \
                       [ -z \"$vote\" ] || redis-cli -h db INCR \"$vote\"; done";
 
@@ -26,7 +26,7 @@ const SERVICES: [(&str, &[&str], &[&str]); 5] = [
     ("result", &["back"], &["sleep", "1d"]),
 ];
 
-/// On boards that have the image `redis`; leaves no service behind.
+/// Runs the scenario and removes its services. The nodes must have the `redis` image.
 pub(crate) fn story(cluster: &Cluster) {
     for network in ["front", "back"] {
         let words = ["network", "create", "-d", "overlay", network];
@@ -71,7 +71,7 @@ pub(crate) fn story(cluster: &Cluster) {
     ] {
         reaches(from, to, PORT, is_reached);
     }
-    // The node's own resolvers are asked, which nobody may answer here.
+    // The query is forwarded to the node's upstream resolvers, which may not respond here.
     let told = vote.inside(|| try_resolve("db"));
     assert!(
         told.is_ok_and(|told| told.addresses.is_empty()),
@@ -82,8 +82,8 @@ pub(crate) fn story(cluster: &Cluster) {
     }
 }
 
-/// Sees whether one task reaches another one's own address, as it is to be. Who is
-/// to tries again: a single packet that is lost takes all the time.
+/// Asserts that `from` can or cannot connect to the address of `to`. An expected connection is
+/// retried, because one lost packet uses up the whole timeout.
 pub(crate) fn reaches(from: &Task, to: &Task, port: u16, is_reached: bool) {
     let connect = || TcpStream::connect_timeout(&(to.address, port).into(), CONNECTING);
     if is_reached {
@@ -95,11 +95,11 @@ pub(crate) fn reaches(from: &Task, to: &Task, port: u16, is_reached: bool) {
     }
 }
 
-/// redis' client in a task; none when it does not get through.
+/// Runs `redis-cli` in a task. Returns `None` if the connection or the command fails.
 pub(crate) fn says(cluster: &Cluster, from: &Task, host: &str, words: &[&str]) -> Option<String> {
     let exec = ["exec", &from.name, "timeout", "5", "redis-cli", "-h", host];
     let ran = cluster[from.board].docker(&[&exec[..], words].concat());
-    // It exits with 0 where the server refuses what it is asked.
+    // `redis-cli` exits with 0 even if the server returns an error.
     let is_refused = ran.out.contains("ERR") || ran.out.contains("MOVED");
     (ran.code == 0 && !is_refused).then_some(ran.out)
 }

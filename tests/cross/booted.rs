@@ -1,7 +1,7 @@
-//! A real ARM kernel with skep as its node, told by the guest's console.
+//! Boots a real ARM kernel that runs skep.
 //!
-//! The guest tells the story (guest/story); here it is booted and believed
-//! only line by line.
+//! The guest runs the script `guest/story`. This test checks each expected result line in its
+//! console output.
 
 use skep_tests::{dist, root, run_for, sample_for, skep, target};
 use std::fs::{self, File};
@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// A boot takes 4 s and the story some 20 more on two idle cores; busy ones
-/// were seen to take ten times that. Seconds.
+/// Timeout for the whole run. On two idle cores the boot takes 4 s and the script about 20 s. A
+/// busy machine can take ten times as long.
 const BOOT_PATIENCE: Duration = Duration::from_secs(600);
 
-/// Makes a bundle of an image for 64-bit boards, and of the same for older ones:
-/// `sh -c` it with skep, the image's archive, and a folder.
+/// Script that creates a bundle with arm64 and arm/v7 variants of an image. Run it with `sh -c` and
+/// three arguments: the skep binary, the image archive and a directory.
 const BUNDLE: &str = r#"set -e
 skopeo copy -q "docker-archive:$1" "oci:$2/web:1"
 umoci config --image "$2/web:1" --architecture arm
@@ -24,7 +24,7 @@ echo "services: {web: {image: 'web:1'}}" >"$2/web.yml"
     --from "docker-archive:$1" --from "oci-layout:$2/web"
 "#;
 
-/// What the story must have found good, word for word.
+/// The exact names of the checks that the guest script must report as ok.
 const CHECKS: &[&str] = &[
     "the agent is for this machine",
     "the node sees cgroup v2",
@@ -48,7 +48,7 @@ const CHECKS: &[&str] = &[
 ];
 
 #[test]
-fn a_service_lives_on_a_booted_arm_kernel() {
+fn service_runs_on_a_booted_arm_kernel() {
     let arm = target().join("arm");
     for needed in ["qemu", "vmlinuz", "initrd.gz"] {
         let path = arm.join(needed);
@@ -96,7 +96,7 @@ fn a_service_lives_on_a_booted_arm_kernel() {
     assert!(console.contains("GUEST done"), "{console}");
 }
 
-/// That bundle, made in a folder.
+/// Creates the two-platform bundle under `within` and returns its path.
 pub(crate) fn bundle(within: &Path) -> PathBuf {
     let folder = within.join("bundle");
     drop(fs::remove_dir_all(&folder));
@@ -108,8 +108,8 @@ pub(crate) fn bundle(within: &Path) -> PathBuf {
     folder.join("web.skep")
 }
 
-/// The kernel unpacks several archives one after the other: the prepared one,
-/// then this test's.
+/// Appends an archive with this test's files to the prepared initrd. The kernel unpacks
+/// concatenated archives in order.
 fn initrd_with_story(arm: &Path) -> PathBuf {
     let tree = arm.join("story");
     drop(fs::remove_dir_all(&tree));

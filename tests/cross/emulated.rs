@@ -1,6 +1,6 @@
-//! Foreign binaries under qemu-user: it cannot make containers, so what can be
-//! proven here is the client against an agent of this machine, the agent's store,
-//! and what a swarm sends to boards of other kinds.
+//! Runs ARM binaries under qemu-user, which cannot create containers. The tests therefore cover the
+//! client against a native agent, the agent's image store, and image distribution to nodes of other
+//! architectures.
 
 use crate::booted::bundle;
 use skep_tests::{Board, Client, Cluster, Lan, Ran, dist, quick, run_for, sample, within};
@@ -11,10 +11,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Emulation is some ten times slower, and start-up dominates. Seconds.
+/// Timeout under emulation, which is about ten times slower. Startup dominates.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The emulator, and the binary that it runs.
+/// Returns each emulator with the binary that it runs.
 fn machines() -> [(&'static str, PathBuf); 2] {
     [
         ("qemu-aarch64-static", dist("aarch64")),
@@ -82,7 +82,7 @@ fn an_arm_client_talks_to_this_machines_agent() {
     }
 }
 
-/// From its next start a board's agent is one of that machine's.
+/// Makes the node run the emulated binary from its next agent start.
 fn emulate(board: &mut Board, (emulator, binary): &(&str, PathBuf)) {
     let wrapper = board.folder().join("skep");
     let script = format!("#!/bin/sh\nexec {emulator} {} \"$@\"\n", binary.display());
@@ -112,14 +112,14 @@ fn an_arm_agent_loads_and_inspects_an_image() {
 }
 
 #[test]
-fn a_bundles_variants_go_to_the_boards_that_they_are_for() {
+fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
     let mut cluster = Cluster::apart(3);
     cluster.init();
     for (number, machine) in (1..).zip(machines()) {
         cluster[number].stop_agent();
         emulate(&mut cluster[number], &machine);
         cluster[number].start_agent();
-        // Emulated, it may take longer than Docker's clients are told to wait.
+        // Under emulation the join may outlast the client's timeout, so ignore its result.
         drop(cluster.join(number, "worker"));
         cluster.sees(0, number, "ready", |node| node.status == "Ready");
     }
@@ -134,9 +134,9 @@ fn a_bundles_variants_go_to_the_boards_that_they_are_for() {
     let words = [&words[..], &["global", "web:1"]].concat();
     cluster[0].docker(&words).ok();
 
-    // They cannot run it, but they have what it takes, and nothing of the other's.
-    // What is in both variants' layers is the same: one is packed, and the other is
-    // there as its folder and what is left of its tar.
+    // The emulated nodes cannot run the image, but each must have its own variant's layers and not
+    // the other's. Both variants have the same layer content. One is stored as a compressed blob,
+    // and the other as an unpacked directory with tar-split metadata.
     let has = |number: usize, variant: &str, forms: &[&str]| {
         let blobs = cluster[number].data().join("blobs");
         let files = forms.iter().map(|form| fs::read_dir(blobs.join(form)));
@@ -157,7 +157,7 @@ fn a_bundles_variants_go_to_the_boards_that_they_are_for() {
         assert!(is_there, "board {number}");
         assert!(!has(number, variants[other], &["sha256"]), "board {number}");
     }
-    // There is none for the board that it came to.
+    // The bundle has no variant for the node on which it was deployed.
     let format = ["--no-trunc", "--format", "{{.Node}} {{.Error}}"];
     let told = cluster[0].docker(&[&["service", "ps", "all"][..], &format].concat());
     let why = format!("{} \"no suitable node (unsupported", cluster[0].hostname());
@@ -166,8 +166,8 @@ fn a_bundles_variants_go_to_the_boards_that_they_are_for() {
 }
 
 #[test]
-fn a_boards_binary_is_within_its_budget() {
-    /// Bytes.
+fn aarch64_binary_is_within_its_size_budget() {
+    /// Maximum binary size, in bytes.
     const SIZE_MAX: u64 = 10 * 1024 * 1024;
     let path = dist("aarch64");
     let size = fs::metadata(&path).expect("a built binary is there").len();

@@ -1,7 +1,7 @@
-//! Boards' binaries: under user-mode emulation, and on a booted ARM kernel.
+//! Tests the ARM binaries under user-mode emulation and on a booted ARM kernel.
 //!
-//! Wants what `tests/run cross` prepares: `cross/build aarch64 armv7` and
-//! `tests/cross/arm-kernel`.
+//! Needs the output of `cross/build aarch64 armv7` and `tests/cross/arm-kernel`. `tests/run cross`
+//! runs both.
 
 mod booted;
 mod emulated;

@@ -1,9 +1,8 @@
-//! Any tar as a root file system to import: refused, or unpacked without a
-//! panic and without a byte outside the store's folder.
+//! Fuzzes the import of a root file system tar. It must be rejected or unpacked without a panic,
+//! and without writing outside the store's directory.
 //!
-//! Bytes alone would die at the header's checksum. Each entry is made of a few
-//! of them instead: kind, name and link target from a list of nasty ones, size
-//! and mode.
+//! Raw input would fail the header checksum. Instead, a few input bytes select each entry's type,
+//! size and mode, and its name and link target from a list of tricky paths.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -45,7 +44,8 @@ const NAMES: &[&str] = &[
 ];
 
 fuzz_target!(|bytes: &[u8]| {
-    // Memory-backed: the store syncs, and a disk would do a dozen a second.
+    // Use tmpfs, because the store calls fsync and a disk would allow only about a dozen runs per
+    // second.
     let base = format!("/dev/shm/skep-fuzz-{}", std::process::id());
     let base = Path::new(&base);
     let (data, outside) = (base.join("data"), base.join("outside"));
@@ -81,7 +81,7 @@ fn archive(bytes: &[u8]) -> Vec<u8> {
         let kinds = b"0123456LKxg7VS\0";
         header.as_mut_bytes()[156] = kinds[usize::from(at(0)) % kinds.len()];
         let size = usize::from(at(3));
-        // Sometimes the header lies about what follows.
+        // Sometimes the header's size does not match the data.
         let told = if at(4) > 250 {
             u64::MAX >> (at(5) % 64)
         } else {

@@ -1,5 +1,4 @@
-//! Any JSON as the body of an API call: refused, or read, written and read
-//! again as the same.
+//! Fuzzes API request bodies. Any JSON must be rejected or survive a serialization round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +9,7 @@ use skep_control::model::{Config, HostConfig, NetworkSpec, NodeSpec, ServiceSpec
 use std::fmt::Debug;
 
 fuzz_target!(|bytes: &[u8]| {
-    // The first byte chooses the noun: bodies of all kinds share a corpus.
+    // The first byte selects the body type, so that all types share one corpus.
     let Some((kind, body)) = bytes.split_first() else {
         return;
     };
@@ -38,7 +37,7 @@ fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: Value) 
     assert_eq!(again.ok().as_ref(), Some(&first), "written as {written}");
 }
 
-/// As the API does it: in Go's decoder a null leaves the field as it was.
+/// Removes null fields, as the API does. In Go's decoder, null leaves a field unchanged.
 fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(members) => {

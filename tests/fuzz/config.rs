@@ -1,4 +1,4 @@
-//! Any bytes as an image's configuration: refused, or read without a panic.
+//! Fuzzes the image config parser, which must not panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Any bytes as a question to a container's resolver: it is answered, passed on
-//! or ignored, at bounded length, and its answer is no question to another.
+//! Fuzzes the container DNS resolver. Any query must be answered, forwarded or ignored. A response
+//! must have a bounded length and must not trigger another response.
 #![no_main]
 
 #[allow(dead_code, reason = "most refusals are other parts'")]

@@ -1,6 +1,6 @@
-//! Any datagrams of another node: refused, or a frame; and a frame that was
-//! written is read again whatever order its pieces come in. And any frame of a
-//! container: what asks for an address is answered, and no answer asks again.
+//! Fuzzes overlay frames. Datagrams from a peer must be rejected or yield a valid frame, and a
+//! fragmented frame must reassemble in any order. An ARP or NDP request from a container must yield
+//! a reply that is not itself a request.
 #![no_main]
 
 #[path = "../../agent/src/network/answers.rs"]
@@ -16,7 +16,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(answers::read(&answer), Some(Talk::Other));
     }
     let mut reader = Reader::default();
-    // A byte of length before each datagram, so that several make a frame.
+    // Each datagram has a one-byte length prefix, so that one input can hold several fragments.
     let mut rest = bytes;
     while let Some((length, more)) = rest.split_first() {
         let (datagram, more) = more.split_at(more.len().min((*length).into()));
@@ -31,11 +31,11 @@ fuzz_target!(|bytes: &[u8]| {
     let room = 64 + usize::from(room);
     let mut pieces: Vec<Vec<u8>> = datagrams(7, frame, number.into(), room).collect();
     let Some(count) = pieces.len().checked_sub(1) else {
-        // Nothing to send, or more pieces than any connection would need.
+        // The frame is empty, or needs more fragments than any real connection would.
         return;
     };
     pieces.rotate_left(usize::from(turn) % (count + 1));
-    // Numbers are those of one connection.
+    // Frame numbers are per connection, so use a fresh reader.
     let mut reader = Reader::default();
     for (at, piece) in pieces.iter().enumerate() {
         let read = reader.read(piece).expect("it was written here");

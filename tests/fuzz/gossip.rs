@@ -1,6 +1,5 @@
-//! Two members talk, and any bytes come in between: as what one of them says,
-//! and in place of some of what it does say. They are refused or heard, and
-//! what is said to them fits its packet.
+//! Fuzzes gossip between two members by injecting arbitrary packets and corrupting real ones.
+//! Members must not panic, and every datagram that they send must fit the size limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -9,12 +8,13 @@ use skep_control::model::{Millis, NodeId};
 use skep_control::wire::{Contact, DATAGRAM_MAX, Message};
 use std::net::SocketAddr;
 
-/// Rounds of one talk: long enough for greetings, records and digests.
+/// Maximum number of rounds per run, enough to exchange announcements, records and digests.
 const ROUNDS_MAX: usize = 64;
-/// From one round to the next.
+/// Time between rounds, in ms.
 const ROUND_MS: u64 = 250;
 
-/// A member may sign what it likes, but nothing in the other's name.
+/// Fake keys that accept any signature from the peer, but reject a forged one in the member's own
+/// name.
 struct Seal(NodeId);
 
 impl Keys for Seal {
@@ -59,7 +59,7 @@ fuzz_target!(|bytes: &[u8]| {
     members[0].leave(now);
 });
 
-/// Each hears what the other has to say, with one byte of each packet changed.
+/// Runs one round. Delivers each member's packets to the other, with one byte of each corrupted.
 fn talk(members: &mut [Gossip; 2], contacts: &[Contact; 2], now: Millis, change: &[u8]) {
     for me in [0, 1] {
         members[me].wake(now);

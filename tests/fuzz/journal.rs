@@ -1,6 +1,5 @@
-//! A log written, torn in its last write, and read back: everything
-//! acknowledged is there, and nothing that was not written. Any other bytes
-//! are read without a panic.
+//! Fuzzes log recovery after a torn last write. Recovery must return every acknowledged record and
+//! nothing that was not written. Arbitrary bytes must not cause a panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -22,7 +21,7 @@ fuzz_target!(|bytes: &[u8]| {
     for payload in middle {
         put(&mut file, &journal.append(payload), usize::MAX);
     }
-    // The last write reaches the disk in part, and one byte of it wrongly.
+    // The last write reaches the disk only in part, and with one corrupt byte.
     let write = journal.append(last);
     let before = file.len();
     put(&mut file, &write, usize::from(torn_at));
@@ -40,7 +39,7 @@ fuzz_target!(|bytes: &[u8]| {
     );
 });
 
-/// Lets the first `length` bytes of a write reach the file.
+/// Applies the first `length` bytes of a write to the file.
 fn put(file: &mut Vec<u8>, write: &Write, length: usize) {
     let (at, bytes) = match write {
         Write::At { offset, bytes, .. } => (usize::try_from(*offset).unwrap_or(0), bytes),

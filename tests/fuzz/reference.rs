@@ -1,5 +1,5 @@
-//! Any text as an image reference, a digest, a platform: refused, or read and
-//! written back as the same.
+//! Fuzzes the parsers of image references, digests and platforms. Accepted references and digests
+//! must survive a round trip through text.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,11 +1,11 @@
-//! Any text as a stack file: refused, or printed as a file that can be read and
-//! is printed the same.
+//! Fuzzes the stack file parser. An accepted file must print as YAML that parses and prints
+//! identically.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use skep_control::compose::{self, File, Problem, Surroundings};
 
-/// What is printed of the text.
+/// Parses a stack file and prints it as YAML.
 fn printed(text: &str, interpolates: bool) -> Result<String, Problem> {
     let file = File {
         name: "stack.yml".into(),
@@ -28,7 +28,7 @@ fn printed(text: &str, interpolates: bool) -> Result<String, Problem> {
 fuzz_target!(|text: &str| {
     if let Ok(once) = printed(text, true) {
         let again = printed(&once, false).unwrap_or_else(|e| panic!("{e}\n{once}"));
-        // A line break at the start of a text is lost, as by Docker's client.
+        // A leading line break in a string is lost, as in the docker client.
         if !once.contains("|2") {
             assert_eq!(again, once);
         }

@@ -2,7 +2,7 @@
 
 use skep_tests::{GUEST_TIMEOUT, Guest, sample, within};
 
-/// Waits until PostgreSQL has started so often, and returns its log.
+/// Waits until PostgreSQL has started `starts` times, and returns its log.
 fn log_after(guest: &Guest, starts: usize) -> String {
     within(GUEST_TIMEOUT, "PostgreSQL accepts connections", || {
         let log = guest.ssh("skep logs db 2>&1").out;

@@ -67,7 +67,7 @@ fn network_manager(guest: &Guest) {
         .ok();
 }
 
-/// The stub at 127.0.0.53 is out of a bridged container's reach.
+/// Switches to systemd-resolved, whose stub at 127.0.0.53 is unreachable from a bridged container.
 fn resolved(guest: &Guest) {
     guest.ssh("skep run -d --name lookup web:1").ok();
     let switch = "systemctl start systemd-resolved && resolvectl dns eth0 10.77.0.53 && \
@@ -84,7 +84,7 @@ fn resolved(guest: &Guest) {
     guest.ssh("skep rm -f lookup").ok();
 }
 
-/// avahi answers for the server's name.
+/// Mounts an NFS volume from a server whose name avahi resolves.
 fn nfs(guest: &Guest) {
     let serve = "mkdir /srv/nas && echo hello > /srv/nas/file && \
                  echo \"/srv/nas *(ro,fsid=0,no_subtree_check)\" > /etc/exports && systemctl start nfs-server";

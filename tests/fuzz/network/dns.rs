@@ -1,4 +1,4 @@
-//! A resolver that is asked anything.
+//! Sends fuzz input to the resolver and checks its responses.
 
 #[path = "../../../agent/src/network/dns/answer.rs"]
 mod answer;
@@ -13,20 +13,21 @@ use std::net::IpAddr;
 use std::sync::LazyLock;
 use zone::{Asker, Service, SrvPort, Upstreams, Zone};
 
-/// Largest answers: DNS' own, and what the resolver says it takes.
+/// Maximum response sizes: the DNS limit for TCP, and the size that the resolver advertises for
+/// UDP.
 const TCP_BYTES_MAX: usize = 65535;
 const UDP_BYTES_MAX: usize = 4096;
 
 static NODE: LazyLock<(Zone, Asker)> = LazyLock::new(node);
 
-/// Asks it, and looks at what it says.
+/// Sends `query` over both transports and checks the responses.
 pub(crate) fn ask(query: &[u8]) {
     let (zone, asker) = &*NODE;
     for (transport, most) in [
         (Transport::Udp, UDP_BYTES_MAX),
         (Transport::Tcp, TCP_BYTES_MAX),
     ] {
-        // The last byte turns the addresses.
+        // The last byte selects the round-robin rotation of addresses.
         let turn = query.last().copied().unwrap_or_default().into();
         if let Outcome::Reply(reply) = answer(query, zone, asker, transport, turn) {
             check(query, &reply, most);
@@ -46,8 +47,8 @@ fn check(query: &[u8], reply: &[u8], most: usize) {
     assert!(read.questions.len() <= 1);
 }
 
-/// A node with a service of forty tasks, more than fit a datagram, and who may
-/// ask for it.
+/// Returns a zone with a service of 40 tasks, too many for one datagram, and a client that may
+/// resolve it.
 fn node() -> (Zone, Asker) {
     let mut zone = Zone::default();
     let block = Prefix::parse("10.0.0.0/24").expect("a block");

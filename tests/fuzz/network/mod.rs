@@ -1,5 +1,5 @@
-//! The resolver's own sources, as its target sees them: the agent is a program
-//! and no library. They lie where they lie there, for they name each other.
+//! Includes the resolver's source files for the fuzz target, because the agent is a binary and not
+//! a library. The module tree mirrors the agent's so that their imports resolve.
 
 #[allow(dead_code, reason = "the agent gives addresses, too")]
 #[path = "../../../agent/src/network/ipam.rs"]
@@ -8,7 +8,7 @@ mod ipam;
 pub(super) mod dns;
 
 mod nft {
-    /// As it is there, without the packet filter around it.
+    /// A copy of the agent's `Prefix`, which avoids including the nftables code.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub(super) struct Prefix {
         pub(super) address: std::net::IpAddr,

@@ -1,4 +1,4 @@
-//! What must hold at every moment.
+//! Invariants that the single-node simulation checks at every step.
 
 use crate::executor::Executor;
 use skep_control::engine::{Effects, View};
@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
-    /// Tasks that were seen to be over, and are so on disk.
+    /// Tasks whose terminal state has been written to disk.
     over: BTreeMap<TaskId, TaskState>,
-    /// The same before that is written: a power cut may take it back.
+    /// Tasks whose terminal state is not yet on disk. A power cut may revert them.
     told: BTreeMap<TaskId, TaskState>,
     routes: Routes,
 }
 
 impl Checker {
-    /// After a step of the engine, before its effects are carried out.
+    /// Checks that no task is stopped while it is a backend. Call it after an engine step, before
+    /// the effects are executed.
     pub(crate) fn effects(&mut self, effects: &Effects) {
         if let Some(routes) = &effects.routes {
             self.routes.clone_from(routes);
@@ -39,7 +40,8 @@ impl Checker {
         }
     }
 
-    /// `is_written`: nothing is on its way to the disk.
+    /// Checks that no task leaves a terminal state. `is_written` means that no disk write is
+    /// pending.
     pub(crate) fn tasks(&mut self, view: &View<'_>, is_written: bool) {
         for task in view.tasks() {
             let state = task.status.state;
@@ -60,13 +62,13 @@ impl Checker {
         }
     }
 
-    /// What was not written by now may never have been.
+    /// Discards the terminal states that were not yet on disk.
     pub(crate) fn power_lost(&mut self) {
         self.told.clear();
     }
 
-    /// A slot has one process, or two while its service is updated with the
-    /// new one first.
+    /// Checks that each slot has at most one running container, or two if a start-first update was
+    /// used.
     pub(crate) fn slots(&self, executor: &Executor, ever_start_first: bool) {
         let mut slots: BTreeMap<(&ServiceId, u64), Vec<&TaskId>> = BTreeMap::new();
         for (task, container) in executor.running() {
