@@ -1,4 +1,4 @@
-//! A container as inspect, ps and wait see it.
+//! Container data for inspect, ps and wait.
 
 use super::ExecConfig;
 use crate::error::Result;
@@ -6,21 +6,21 @@ use skep_control::model::{ContainerCreate, ContainerId, EndpointSettings, PortBi
 use std::collections::BTreeMap;
 use std::pin::Pin;
 
-/// One container at one moment.
+/// A snapshot of a container.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Container {
     pub(crate) id: ContainerId,
-    /// Without the slash that Docker puts before it.
+    /// The name without Docker's leading slash.
     pub(crate) name: String,
     pub(crate) created: WallTime,
-    /// The request with the image's configuration merged in and every default
-    /// filled; `config.image` is what the user wrote.
+    /// The create request, merged with the image config and defaults. `config.image` is the
+    /// reference as the user wrote it.
     pub(crate) create: ContainerCreate,
-    /// `sha256:…`, the id of the image it was made of.
+    /// ID of the container's image (`sha256:…`).
     pub(crate) image_id: String,
-    /// Entrypoint's first word, or the command's.
+    /// The executable: the first element of the entrypoint, or else of the command.
     pub(crate) path: String,
-    /// All words after `path`.
+    /// The arguments after `path`.
     pub(crate) args: Vec<String>,
     /// `linux`, or `linux/arm64` where it differs from the node's own.
     pub(crate) platform: String,
@@ -28,10 +28,10 @@ pub(crate) struct Container {
     pub(crate) restart_count: u64,
     pub(crate) mounts: Vec<MountPoint>,
     pub(crate) network: NetworkState,
-    /// Execs that run now.
+    /// IDs of the running execs.
     pub(crate) exec_ids: Vec<String>,
     pub(crate) files: HostFiles,
-    /// Only when asked for.
+    /// Computed only on request.
     pub(crate) size: Option<ContainerSize>,
 }
 
@@ -59,7 +59,7 @@ impl ContainerStatus {
             Self::Dead => "dead",
         }
     }
-    /// A process is there.
+    /// Returns true if the container has a process, including a paused one.
     pub(crate) fn is_running(self) -> bool {
         matches!(self, Self::Running | Self::Paused)
     }
@@ -68,12 +68,12 @@ impl ContainerStatus {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContainerState {
     pub(crate) status: ContainerStatus,
-    /// In the node's own pid namespace; 0 when nothing runs.
+    /// PID in the node's PID namespace, or 0 if the container is not running.
     pub(crate) pid: u32,
     /// 0 before the first exit.
     pub(crate) exit_code: i64,
     pub(crate) oom_killed: bool,
-    /// Why it could not be started.
+    /// The error from a failed start.
     pub(crate) error: String,
     pub(crate) started_at: WallTime,
     pub(crate) finished_at: WallTime,
@@ -116,7 +116,7 @@ pub(crate) struct Probe {
     pub(crate) output: String,
 }
 
-/// A mount as it is in the container.
+/// A mount of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MountPoint {
     /// `bind`, `volume`, `tmpfs`.
@@ -128,7 +128,7 @@ pub(crate) struct MountPoint {
     pub(crate) destination: String,
     /// `local` for volumes.
     pub(crate) driver: String,
-    /// What the short form said after the last colon.
+    /// The options after the last colon of the short syntax.
     pub(crate) mode: String,
     pub(crate) writable: bool,
     pub(crate) propagation: String,
@@ -137,16 +137,16 @@ pub(crate) struct MountPoint {
 /// `NetworkSettings` of inspect.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
-    /// Network name → its endpoint; addresses are empty while it does not run.
+    /// Endpoints by network name. Addresses are empty while the container is not running.
     pub(crate) endpoints: BTreeMap<String, EndpointSettings>,
-    /// `80/tcp` → where it is published; empty: exposed only.
+    /// Host bindings by port (`80/tcp`). An empty list means exposed but not published.
     pub(crate) ports: BTreeMap<String, Vec<PortBinding>>,
     pub(crate) sandbox_id: String,
     /// The network namespace's path.
     pub(crate) sandbox_key: String,
 }
 
-/// Files on the host that inspect names.
+/// Host paths that inspect reports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostFiles {
     pub(crate) resolv_conf: String,
@@ -157,40 +157,40 @@ pub(crate) struct HostFiles {
     pub(crate) overlay: BTreeMap<String, String>,
 }
 
-/// Bytes.
+/// Disk usage in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerSize {
     pub(crate) writable: i64,
-    /// With the image below.
+    /// Includes the image's layers.
     pub(crate) root: i64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RemoveOptions {
-    /// Kill it first if it runs.
+    /// Kills the container first if it is running.
     pub(crate) force: bool,
-    /// Its anonymous volumes too.
+    /// Also removes its anonymous volumes.
     pub(crate) volumes: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WaitCondition {
-    /// At once if nothing runs.
+    /// Resolves immediately if the container is not running.
     #[default]
     NotRunning,
-    /// The next exit, also of a container not started yet.
+    /// Waits for the next exit, even if the container has not started yet.
     NextExit,
-    /// The container is gone.
+    /// Waits until the container is removed.
     Removed,
 }
 
-/// Resolves at the exit.
+/// Resolves when the container exits.
 pub(crate) type Waiter = Pin<Box<dyn Future<Output = Result<ContainerExit>> + Send>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerExit {
     pub(crate) code: i64,
-    /// Why there is no proper code.
+    /// Set if no valid exit code is available.
     pub(crate) error: Option<String>,
 }
 
@@ -208,28 +208,28 @@ pub(crate) struct Change {
     pub(crate) kind: ChangeKind,
 }
 
-/// A file in a container.
+/// Metadata of a file in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathStat {
-    /// The last part of the path.
+    /// The last path component.
     pub(crate) name: String,
     pub(crate) size: i64,
-    /// `st_mode` as the kernel has it; the API turns it into Go's bits.
+    /// The kernel's `st_mode`. The API converts it to Go's `FileMode`.
     pub(crate) mode: u32,
     pub(crate) modified: WallTime,
-    /// Where a symbolic link leads, resolved inside the container.
+    /// The symlink's target, resolved inside the container.
     pub(crate) link_target: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ArchivePut {
-    /// Refuse to replace a folder by a file and the other way round.
+    /// Refuses to replace a directory with a file, or a file with a directory.
     pub(crate) no_overwrite_dir_non_dir: bool,
-    /// Give files to the container's user instead of the archive's.
+    /// Makes the container's user the owner of the files, instead of the owner in the archive.
     pub(crate) copy_owner: bool,
 }
 
-/// An exec session as inspect sees it.
+/// An exec session, as reported by inspect.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Exec {
     pub(crate) id: String,

@@ -6,7 +6,7 @@ pub(crate) const NETWORK_DRIVERS: [&str; 5] = ["bridge", "host", "macvlan", "nul
 pub(crate) const LOG_DRIVERS: [&str; 6] =
     ["gelf", "journald", "json-file", "local", "none", "syslog"];
 
-/// Docker's error for another driver.
+/// Returns Docker's error for an unsupported log driver.
 pub(crate) fn unknown_log_driver(name: &str) -> Error {
     Error::invalid(format!(
         "error looking up logging plugin {name}: plugin \"{name}\" not found"

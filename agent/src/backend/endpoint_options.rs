@@ -8,7 +8,7 @@ use std::net::IpAddr;
 const NAME: &str = "com.docker.network.endpoint.ifname";
 const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
 
-/// Refuses invalid settings, and returns a warning for each option without effect.
+/// Rejects invalid settings and returns a warning for each option that has no effect.
 pub(crate) fn check(endpoint: &EndpointSettings) -> Result<Vec<String>> {
     name(endpoint)?;
     sysctls(endpoint, "eth0")?;

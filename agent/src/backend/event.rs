@@ -1,8 +1,7 @@
-//! What happened on the node, for whoever watches.
+//! The node's event log: a bounded history and a bounded queue per watcher.
 //!
-//! Owns the event and its log: a bounded memory of the past and a bounded
-//! queue for each watcher. Invariant: publishing never waits; a watcher that
-//! falls behind loses its stream's end, not the node's memory.
+//! Invariant: publishing never blocks. A watcher that falls behind is disconnected, so memory use
+//! stays bounded.
 
 use skep_control::model::{Labels, WallTime};
 use smol::channel::{Receiver, Sender, bounded};
@@ -10,7 +9,7 @@ use smol::stream::Boxed;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Events remembered for `--since`; Docker keeps as many.
+/// Events kept for `--since`, as many as Docker keeps.
 const PAST_EVENTS_MAX: usize = 256;
 /// Events that a watcher may lag behind before it is dropped.
 const WATCHER_LAG_MAX: usize = 1024;
@@ -25,7 +24,7 @@ pub(crate) enum EventKind {
     Service,
     Secret,
     Config,
-    /// Beyond Docker's words.
+    /// skep extension.
     Bundle,
 }
 
@@ -50,16 +49,16 @@ pub(crate) struct Event {
     pub(crate) kind: EventKind,
     /// `create`, `start`, `die`, `exec_start: sh -c x`, …
     pub(crate) action: String,
-    /// Id of what it happened to (a volume's name, an image's reference).
+    /// ID of the affected object, or a volume's name or an image's reference.
     pub(crate) id: String,
     /// `name`, `image`, `exitCode`, the container's labels, …
     pub(crate) attributes: Labels,
-    /// Of the whole cluster, not of this node alone.
+    /// True for swarm scope, false for local scope.
     pub(crate) swarm: bool,
     pub(crate) time: WallTime,
 }
 
-/// What is remembered, oldest first, and what comes.
+/// Past events, oldest first, and a stream of future ones.
 pub(crate) struct Events {
     pub(crate) past: Vec<Event>,
     pub(crate) live: Boxed<Event>,
@@ -78,7 +77,7 @@ struct EventLogState {
 impl EventLog {
     pub(crate) fn publish(&self, event: Event) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A full or closed queue: the watcher is too slow or gone.
+        // Drop watchers whose queue is full (too slow) or closed.
         state
             .watchers
             .retain(|watcher| watcher.try_send(event.clone()).is_ok());
@@ -88,7 +87,7 @@ impl EventLog {
         state.past.push_back(event);
     }
 
-    /// `None`: nothing of the past.
+    /// Subscribes to events. Includes past events from `since` on, or none if it is `None`.
     pub(crate) fn watch(&self, since: Option<WallTime>) -> Events {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let past = match since {
@@ -100,8 +99,8 @@ impl EventLog {
                 .collect(),
             None => Vec::new(),
         };
-        // Who asks every few seconds for what is new leaves a queue each time,
-        // and a quiet node publishes nothing that would find it closed.
+        // Prune closed queues here too. A polling client leaves one behind per request, and an idle
+        // node publishes no event that would remove them.
         state.watchers.retain(|watcher| !watcher.is_closed());
         let (sender, receiver): (_, Receiver<Event>) = bounded(WATCHER_LAG_MAX);
         state.watchers.push(sender);
@@ -128,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_sees_the_past_it_asked_for_and_then_the_rest() {
+    fn a_watcher_gets_past_events_since_its_time_and_then_live_ones() {
         let log = EventLog::default();
         (1..=3).for_each(|at| log.publish(event(at)));
         let watch = log.watch(Some(WallTime(2)));
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn watchers_that_have_gone_are_forgotten_though_nothing_happens() {
+    fn closed_watchers_are_pruned_without_any_published_event() {
         let log = EventLog::default();
         let stays = log.watch(None);
         (0..10).for_each(|_| drop(log.watch(None)));

@@ -1,8 +1,8 @@
-//! A further command in a running container.
+//! Options for running an additional command in a running container.
 
 use super::TerminalSize;
 
-/// What to run.
+/// The configuration of an exec.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExecConfig {
     pub(crate) stdin: bool,
@@ -11,11 +11,11 @@ pub(crate) struct ExecConfig {
     pub(crate) tty: bool,
     pub(crate) privileged: bool,
     pub(crate) command: Vec<String>,
-    /// `K=V`, on top of the container's.
+    /// `K=V` entries, added to the container's environment.
     pub(crate) env: Vec<String>,
-    /// Empty: the container's.
+    /// If empty, the container's user.
     pub(crate) user: String,
-    /// Empty: the container's.
+    /// If empty, the container's working directory.
     pub(crate) working_dir: String,
     pub(crate) detach_keys: String,
     pub(crate) size: Option<TerminalSize>,

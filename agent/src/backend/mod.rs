@@ -1,12 +1,11 @@
-//! What the API asks of a node, and the words they share.
+//! The interface between the API and the node.
 //!
-//! Owns the vocabulary (snapshots, streams, options) and the trait [`Backend`]
-//! that `daemon::Node` implements. Invariant: everything here is plain data,
-//! already decided; a snapshot is a copy and never changes under its reader.
-//! Knows neither HTTP nor the executor, so that either can be tested alone.
+//! Defines the [`Backend`] trait, which `daemon::Node` implements, and its data types (snapshots,
+//! streams, options). It depends on neither HTTP nor the executor, so each can be tested alone. The
+//! API is generic over `B: Backend`.
 //!
-//! Static dispatch: the API is generic over `B: Backend`. Streams are pulled:
-//! nothing is read from a container faster than its reader takes it.
+//! Invariants: the types are plain data, and a snapshot is a copy that never changes. Streams are
+//! pull-based, so a container's output is read no faster than the client consumes it.
 
 mod container;
 mod drivers;
@@ -43,111 +42,111 @@ use skep_control::model::{
 use std::collections::BTreeMap;
 use std::future::Future;
 
-/// A future that the API may hold on any thread.
+/// Expands to `impl Future + Send`, so the API can poll the result on any thread.
 macro_rules! later {
     ($t:ty) => { impl Future<Output = $t> + Send };
 }
 
-/// The node as its API sees it.
+/// The node operations that the API uses.
 ///
-/// `container: &str` is always what the user wrote: a full id, a name with or
-/// without its slash, or a unique id prefix (in this order). No such container
-/// is [`Kind::NotFound`](crate::error::Kind) with Docker's wording `No such
-/// container: X`; a prefix of several is `Kind::Invalid`.
+/// `container: &str` is always the user's input: a full ID, a name with or without its slash, or a
+/// unique ID prefix, tried in that order. An unknown container yields
+/// [`Kind::NotFound`](crate::error::Kind) with Docker's message `No such container: X`. An
+/// ambiguous prefix yields `Kind::Invalid`.
 pub(crate) trait Backend: Clone + Send + Sync + 'static {
     // ---- the node
 
-    /// What `info`, `version` and `ping` tell of this node.
+    /// Returns the node's data for `info`, `version` and `ping`.
     fn facts(&self) -> later!(NodeFacts);
     /// The image store; cheap to clone, but its calls block (use `unblock`).
     fn images(&self) -> &skep_images::Store;
-    /// What a name leads to here or, on managers, on any other node.
+    /// Resolves an image name on this node or, on a manager, on any node.
     fn image_named(&self, name: &str) -> later!(Result<skep_images::Distribution>);
-    /// Brings an image from another node into the store, and tells `moves` how
-    /// far its layers are. `NotFound` when none has it; a name without a digest is
-    /// told to managers only. Dropped, it ends, unless others want the image, too.
+    /// Fetches an image from another node into the store and reports layer progress to `moves`.
+    /// Returns `NotFound` if no node has it. Only managers can resolve a name without a digest.
+    /// Dropping the future cancels the transfer unless other callers need the image too.
     fn image_bring(
         &self,
         name: &str,
         platform: Option<skep_images::Platform>,
         moves: smol::channel::Sender<skep_images::registry::Transfer>,
     ) -> later!(Result<()>);
-    /// The same for one layer, which a bundle leaves out; any node is told. `size` is
-    /// what the bundle says of it.
+    /// Like `image_bring`, for one layer that a bundle omits. Works on any node. `size` is the size
+    /// that the bundle declares.
     fn layer_bring(
         &self,
         layer: skep_images::Digest,
         size: Option<u64>,
         moves: smol::channel::Sender<skep_images::registry::Transfer>,
     ) -> later!(Result<()>);
-    /// Has a node bring an image, which is named with its digest.
+    /// Makes node `to` fetch an image. `name` includes the digest.
     fn image_send(&self, to: &Contact, name: &str) -> later!(Result<()>);
-    /// What the containers, running or not, are made of.
+    /// Returns the images used by containers, running or not.
     fn image_uses(&self) -> later!(Vec<skep_images::Use>);
-    /// Events since then that are still remembered, and all that come.
+    /// Returns the retained events from `since` on, and a stream of future events.
     fn events(&self, since: Option<WallTime>) -> Events;
-    /// Counts an API request that was answered with that HTTP status.
+    /// Counts an API response with this HTTP status.
     fn answered(&self, status: u16);
-    /// Makes an event known (the image routes do it for pull, load, tag, …).
+    /// Publishes an event. The image routes use it for pull, load, tag and others.
     fn publish(&self, event: Event);
 
     // ---- the swarm
 
-    /// Asks the engine; resolves when the answer is durable.
+    /// Sends a request to the engine. Resolves when the result is durable.
     fn request(&self, request: Request) -> later!(Result<Answer>);
-    /// Reads the engine's tables at one moment. `read` runs where the engine
-    /// does: it copies what it needs and returns.
+    /// Reads a consistent view of the cluster state. `read` runs on the engine's loop, so it should
+    /// copy what it needs and return.
     fn view<T, F>(&self, read: F) -> later!(T)
     where
         T: Send + 'static,
         F: FnOnce(View<'_>) -> T + Send + 'static;
-    /// Whose certificates its nodes have, and whom they believe.
+    /// Returns the cluster's certificate issuer and trust root.
     fn tls(&self, cluster: &Cluster) -> TlsDescription;
-    /// Where requests about the swarm are to be answered. Only what this node
-    /// believes now: `Here` is confirmed by [`Backend::barrier`].
+    /// Returns this node's current view of the leader. `Here` is unconfirmed until
+    /// [`Backend::barrier`] succeeds.
     fn leader(&self) -> later!(Leadership);
     /// How long a request should wait for a leader.
     fn leader_wait(&self) -> later!(std::time::Duration);
     /// Why the data directory cannot be written, if it cannot.
     fn disk_trouble(&self) -> later!(Option<String>);
-    /// Opens a byte stream to another node's API: HTTP/1.1, as on its socket.
-    /// `Kind::Unavailable` when it is not reached within a few seconds. The
-    /// other end never passes on what comes this way.
+    /// Opens a byte stream to another node's API, which speaks HTTP/1.1 as on its socket. Returns
+    /// `Kind::Unavailable` if the node is not reached within a few seconds. The other node never
+    /// forwards these requests.
     fn dial(&self, to: &Contact) -> later!(Result<Box<dyn Duplex>>);
-    /// Resolves when the tables read after it hold everything that was
-    /// acknowledged before it was called; on the leader only. `Unavailable`
-    /// when this node does not lead, or cannot be sure that it still does.
+    /// Read barrier: reads after it resolves include every write acknowledged before the call.
+    /// Returns `Unavailable` if this node is not the leader or cannot confirm its leadership.
     fn barrier(&self) -> later!(Result<()>);
-    /// Which other node has a task or container: a full id of either, a unique
-    /// prefix of one, or a task's name in full (`web.2.<id>`) or short
-    /// (`web.2`: its newest attempt). `None`: it is this node's, or nothing is
-    /// known of it here. From what this node knows: every task on managers.
+    /// Returns the other node that has a task or container. Accepts a full ID, a unique ID prefix,
+    /// or a task name in full (`web.2.<id>`) or short form (`web.2`, the newest attempt). Returns
+    /// `None` if it is local or unknown. Uses only local state, which on managers covers every
+    /// task.
     fn place_of(&self, task_or_container: &str) -> later!(Option<Contact>);
-    /// Takes this node into another's swarm; resolves when it is in it. After
-    /// Docker's 20 seconds it fails in Docker's words and goes on trying.
+    /// Joins a swarm and resolves once this node is a member. After 20 seconds it returns Docker's
+    /// timeout error and keeps trying in the background.
     fn swarm_join(&self, join: JoinRequest) -> later!(Result<()>);
-    /// Opens a locked node's state with the operator's key (`SWMKEY-1-…`).
+    /// Unlocks a locked node's state with the unlock key (`SWMKEY-1-…`).
     fn swarm_unlock(&self, key: &str) -> later!(Result<()>);
 
     // ---- containers
 
-    /// All containers, in no order; sizes are computed only when asked for.
+    /// Returns all containers, unordered. Sizes are computed only if `sizes` is set.
     fn containers(&self, sizes: bool) -> later!(Vec<Container>);
-    /// One container.
+    /// Returns one container.
     fn container(&self, container: &str, size: bool) -> later!(Result<Container>);
-    /// Makes a container of a checked and defaulted request. An empty name is
-    /// invented. Unknown image: 404 `No such image: X`; name taken: 409.
+    /// Creates a container from a validated request with defaults applied. Generates a name if
+    /// `name` is empty. Fails with 404 `No such image: X` for an unknown image, or 409 if the name
+    /// is taken.
     fn container_create(
         &self,
         name: &str,
         create: ContainerCreate,
         platform: Option<String>,
     ) -> later!(Result<ContainerId>);
-    /// `Kind::NotModified` when it runs already.
+    /// Starts a container. Returns `Kind::NotModified` if it is already running.
     fn container_start(&self, container: &str) -> later!(Result<()>);
-    /// Signal (empty: the container's own), grace, then SIGKILL; returns when
-    /// it is gone. `NotModified` when it does not run. A negative grace waits
-    /// for ever, `None` is the container's own.
+    /// Sends `signal`, waits for the grace period and then sends SIGKILL. Resolves when the
+    /// container has exited, or returns `NotModified` if it is not running. An empty signal or a
+    /// grace period of `None` uses the container's setting. A negative grace period waits forever.
     fn container_stop(
         &self,
         container: &str,
@@ -160,27 +159,27 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> later!(Result<()>);
-    /// `signal`: a name with or without `SIG`, or a number; empty is KILL.
+    /// Sends `signal`: a name with or without `SIG`, or a number. Empty means KILL.
     fn container_kill(&self, container: &str, signal: &str) -> later!(Result<()>);
     fn container_pause(&self, container: &str) -> later!(Result<()>);
     fn container_unpause(&self, container: &str) -> later!(Result<()>);
     fn container_rename(&self, container: &str, name: &str) -> later!(Result<()>);
-    /// Takes away a link on the default bridge; the container it means stays.
+    /// Removes a link on the default bridge, but not the linked container.
     fn container_unlink(&self, container: &str, alias: &str) -> later!(Result<()>);
-    /// Changes limits and restart policy; fields at zero stay as they are.
+    /// Updates limits and the restart policy. Zero fields are left unchanged.
     fn container_update(&self, container: &str, update: ContainerUpdate) -> later!(Result<()>);
     fn container_remove(&self, container: &str, options: RemoveOptions) -> later!(Result<()>);
-    /// Resolves as soon as the wait is registered, to what then resolves at
-    /// the exit: an exit after that first resolution is never missed.
+    /// Registers a wait and returns a future that resolves on exit. An exit after registration is
+    /// never missed.
     fn container_wait(&self, container: &str, until: WaitCondition) -> later!(Result<Waiter>);
-    /// The process ids in the container, in the node's own pid namespace.
+    /// Returns the container's PIDs in the node's PID namespace.
     fn container_pids(&self, container: &str) -> later!(Result<Vec<u32>>);
     fn container_stats(&self, container: &str) -> later!(Result<Stats>);
-    /// What differs from the image.
+    /// Returns the filesystem changes relative to the image.
     fn container_changes(&self, container: &str) -> later!(Result<Vec<Change>>);
-    /// Makes an image of what differs, on top of the container's; its id. `config`
-    /// is what the image says otherwise than the container, `pause`: hold its
-    /// processes while its files are read.
+    /// Creates an image from the container's changes on top of its image, and returns the ID.
+    /// `config` overrides the container's configuration. `pause` freezes the container while its
+    /// files are read.
     fn container_commit(
         &self,
         container: &str,
@@ -188,12 +187,12 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         pause: bool,
         options: skep_images::ImportOptions,
     ) -> later!(Result<String>);
-    /// The root file system as a tar stream.
+    /// Returns the root filesystem as a tar stream.
     fn container_export(&self, container: &str) -> later!(Result<ByteStream>);
-    /// Something in the container's file system; 404 when there is nothing.
+    /// Returns the metadata of a path in the container, or 404 if it does not exist.
     fn archive_stat(&self, container: &str, path: &str) -> later!(Result<PathStat>);
     fn archive_get(&self, container: &str, path: &str) -> later!(Result<(PathStat, ByteStream)>);
-    /// Unpacks a tar stream (plain, gzip, zstd) into a folder of the container.
+    /// Unpacks a tar stream (plain, gzip or zstd) into a directory of the container.
     fn archive_put(
         &self,
         container: &str,
@@ -204,25 +203,25 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
 
     // ---- stdio
 
-    /// The container's stdio from now on. Of a container that does not run:
-    /// from the first byte of its next start (`run` attaches before it starts).
-    /// The output ends with the container's exit.
+    /// Attaches to the container's stdio. If it is not running, output begins with the first byte
+    /// of its next start (`run` attaches before it starts). The output ends when the container
+    /// exits.
     fn attach(&self, container: &str, options: AttachOptions) -> later!(Result<Attached>);
-    /// What the container wrote. Works for stopped containers too.
+    /// Returns the container's log. Works for stopped containers too.
     fn logs(&self, container: &str, query: LogQuery) -> later!(Result<LogStream>);
     fn resize(&self, container: &str, size: TerminalSize) -> later!(Result<()>);
-    /// Prepares a command; it runs at `exec_start`. Returns a 64 hex id.
+    /// Creates an exec, which `exec_start` runs. Returns an ID of 64 hex digits.
     fn exec_create(&self, container: &str, exec: ExecConfig) -> later!(Result<String>);
-    /// Starts it and returns its stdio; the output ends after the exit code is
-    /// known. With `detach` there is no stdio and the output ends at once.
+    /// Starts an exec and returns its stdio. The output ends after the exit code is known. With
+    /// `detach` there is no stdio, and the output ends immediately.
     fn exec_start(&self, exec: &str, start: ExecStart) -> later!(Result<Attached>);
     fn exec_resize(&self, exec: &str, size: TerminalSize) -> later!(Result<()>);
-    /// 404 `No such exec instance: X`.
+    /// Returns an exec, or 404 `No such exec instance: X`.
     fn exec(&self, exec: &str) -> later!(Result<Exec>);
 
     // ---- networks and volumes of this node
 
-    /// The node's own networks, bridge, host and none among them.
+    /// Returns the node's local networks, including bridge, host and none.
     fn networks(&self) -> later!(Vec<NetworkSnapshot>);
     fn network_create(&self, spec: NetworkSpec) -> later!(Result<NetworkId>);
     fn network_remove(&self, network: &str) -> later!(Result<()>);
@@ -234,21 +233,23 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     ) -> later!(Result<()>);
     fn network_disconnect(&self, network: &str, container: &str, force: bool)
     -> later!(Result<()>);
-    /// Sizes are computed only when asked for.
+    /// Returns all volumes. Sizes are computed only if `sizes` is set.
     fn volumes(&self, sizes: bool) -> later!(Vec<Volume>);
-    /// 404 `get X: no such volume`.
+    /// Returns a volume, or 404 `get X: no such volume`.
     fn volume(&self, name: &str) -> later!(Result<Volume>);
-    /// An empty name is invented; the same name and driver again is no error.
+    /// Creates a volume, with a generated name if the name is empty. Succeeds if a volume with the
+    /// same name and driver exists.
     fn volume_create(&self, create: VolumeCreate) -> later!(Result<Volume>);
-    /// 409 when in use; 404 unless `force`.
+    /// Removes a volume. Fails with 409 if it is in use, or with 404 if it is missing and `force`
+    /// is not set.
     fn volume_remove(&self, name: &str, force: bool) -> later!(Result<()>);
 }
 
-/// What `POST /containers/{id}/update` may change.
+/// The settings that `POST /containers/{id}/update` can change.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContainerUpdate {
-    /// Only the resource fields count.
+    /// Only the resource fields are used.
     pub(crate) resources: skep_control::model::HostConfig,
-    /// `None`: as it is.
+    /// `None` leaves the policy unchanged.
     pub(crate) restart_policy: Option<HostRestartPolicy>,
 }

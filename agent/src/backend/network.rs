@@ -1,4 +1,4 @@
-//! A network of this node as inspect sees it.
+//! A snapshot of a network on this node, for inspect.
 
 use skep_control::model::{ContainerId, Network};
 use std::collections::BTreeMap;
@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkSnapshot {
     pub(crate) network: Network,
-    /// Running containers on it.
+    /// The running containers attached to the network.
     pub(crate) containers: BTreeMap<ContainerId, NetworkMember>,
-    /// Containers, running or not, that name it.
+    /// Number of containers, running or not, that reference the network.
     pub(crate) users: usize,
 }
 

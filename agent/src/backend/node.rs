@@ -1,12 +1,12 @@
-//! What a node says of itself.
+//! Information that a node reports about itself.
 
 use skep_control::model::Labels;
 
-/// The facts behind `info` and `version`; what the API can compute itself
-/// (counts, versions of the API) is not here.
+/// Data for `info` and `version`, excluding values that the API computes itself (counts, API
+/// versions).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeFacts {
-    /// Stable for this node; survives everything but the loss of its disk.
+    /// Stable node ID. It changes only if the data disk is lost.
     pub(crate) id: String,
     pub(crate) hostname: String,
     pub(crate) data_dir: String,
@@ -23,19 +23,18 @@ pub(crate) struct NodeFacts {
     pub(crate) memory: i64,
     /// Engine labels, `K=V`.
     pub(crate) labels: Labels,
-    /// What tasks can reserve beside CPU and memory.
+    /// Resources other than CPU and memory that tasks can reserve.
     pub(crate) generic_resources: Vec<skep_control::model::GenericResource>,
     /// 1 or 2.
     pub(crate) cgroup_version: u8,
     pub(crate) controllers: Controllers,
-    /// What containers can be held to, as the kernel lists it (`0-3`); empty
-    /// where it does not tell.
+    /// CPUs available for cpusets, in the kernel's list format (`0-3`). Empty if unknown.
     pub(crate) available_cpus: String,
     pub(crate) available_mems: String,
     pub(crate) ipv4_forwarding: bool,
-    /// Backing file system of the overlay, `extfs` as Docker says it.
+    /// The overlay's backing filesystem, by Docker's name (such as `extfs`).
     pub(crate) backing_filesystem: String,
-    /// What the operator must know, whole sentences.
+    /// Warnings for the operator, as complete sentences.
     pub(crate) warnings: Vec<String>,
     pub(crate) swarm: SwarmFacts,
 }
@@ -53,11 +52,11 @@ pub(crate) struct Controllers {
     pub(crate) blkio: bool,
 }
 
-/// This node's place in its cluster.
+/// This node's swarm membership.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SwarmFacts {
     pub(crate) state: SwarmState,
-    /// The cluster's id of this node; empty when inactive.
+    /// This node's ID in the swarm. Empty when inactive.
     pub(crate) node_id: String,
     /// Its advertised address, without the port.
     pub(crate) node_addr: String,
@@ -71,12 +70,12 @@ pub(crate) struct SwarmFacts {
 pub(crate) enum SwarmState {
     #[default]
     Inactive,
-    /// A join is under way.
+    /// A join is in progress.
     Pending,
     Active,
-    /// In a swarm, and something keeps it out: see `error`.
+    /// The node belongs to a swarm but cannot participate: see `error`.
     Error,
-    /// Its state is sealed until the operator gives the key.
+    /// The node's state is encrypted until the operator supplies the unlock key.
     Locked,
 }
 

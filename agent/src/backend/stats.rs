@@ -1,10 +1,10 @@
-//! One reading of a container's counters.
+//! One sample of a container's resource counters.
 
 use skep_control::model::WallTime;
 use std::collections::BTreeMap;
 
-/// All counters since the container's start. Times are nanoseconds, sizes
-/// bytes; what the kernel does not count is zero or empty.
+/// Counters since the container started. Times are in nanoseconds and sizes in bytes. Values that
+/// the kernel does not track are zero or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stats {
     pub(crate) read: WallTime,
@@ -34,9 +34,9 @@ pub(crate) struct CpuStats {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemoryStats {
     pub(crate) usage: u64,
-    /// Highest so far; cgroup v1 only.
+    /// Peak usage; cgroup v1 only.
     pub(crate) max_usage: u64,
-    /// The node's memory where there is no limit.
+    /// The memory limit, or the node's total memory if there is none.
     pub(crate) limit: u64,
     pub(crate) failures: u64,
     /// The lines of `memory.stat`.
@@ -46,7 +46,7 @@ pub(crate) struct MemoryStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PidsStats {
     pub(crate) current: u64,
-    /// 0: none.
+    /// 0 means no limit.
     pub(crate) limit: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Bytes on their way between a container and a client.
+//! Stream types for data between a container and a client.
 
 use crate::error::{Error, Result};
 use skep_control::model::{Labels, WallTime};
@@ -6,7 +6,7 @@ use smol::io::{AsyncRead, AsyncWrite};
 use smol::stream::Boxed;
 use std::pin::Pin;
 
-/// Where a piece of stdio belongs; the numbers are those of Docker's frames.
+/// An output stream. The values are the stream numbers in Docker's frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum StdStream {
@@ -14,33 +14,33 @@ pub(crate) enum StdStream {
     Stderr = 2,
 }
 
-/// A piece of what a process wrote; with a terminal all is `Stdout`.
+/// A chunk of a process's output. With a TTY, all output is `Stdout`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chunk {
     pub(crate) stream: StdStream,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A tar stream or the like, in pieces of bounded size (64 KiB is usual).
+/// A byte stream such as a tar archive, in chunks of bounded size (usually 64 KiB).
 pub(crate) type ByteStream = Boxed<Result<Vec<u8>>>;
-/// A process's output; ends when nothing more can come.
+/// A process's output. Ends when no more output is possible.
 pub(crate) type ChunkStream = Boxed<Result<Chunk>>;
 pub(crate) type LogStream = Boxed<Result<LogLine>>;
-/// What a client sends: a request's body.
+/// A request body.
 pub(crate) type Reader = Pin<Box<dyn AsyncRead + Send>>;
-/// A process's stdin. Closing it (`close`) is its end of file; dropping it
-/// without closing is a client that went away, and leaves the stdin open.
+/// A process's stdin. `close` sends EOF. Dropping it without closing, as when a client disconnects,
+/// leaves stdin open.
 pub(crate) type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// Stdio of a running process. Dropping it detaches, and ends nothing else.
+/// Stdio of a running process. Dropping it detaches without affecting the process.
 pub(crate) struct Attached {
-    /// `None` when stdin was not asked for or the process has none.
+    /// `None` if stdin was not requested or the process has none.
     pub(crate) input: Option<Writer>,
     pub(crate) output: ChunkStream,
 }
 
 impl Attached {
-    /// No stdio at all: a detached exec.
+    /// Returns empty stdio, as for a detached exec.
     pub(crate) fn nothing() -> Self {
         Self {
             input: None,
@@ -56,18 +56,18 @@ pub(crate) struct AttachOptions {
     pub(crate) stderr: bool,
 }
 
-/// Which log lines.
+/// Selects log lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogQuery {
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
-    /// Lines at or after.
+    /// Inclusive lower time bound.
     pub(crate) since: Option<WallTime>,
-    /// Lines at or before.
+    /// Inclusive upper time bound.
     pub(crate) until: Option<WallTime>,
-    /// At most the last so many of those, `None` is all.
+    /// Keeps only the last N matching lines. `None` keeps all.
     pub(crate) tail: Option<usize>,
-    /// Go on with new lines until the container ends.
+    /// Keeps streaming new lines until the container exits.
     pub(crate) follow: bool,
 }
 
@@ -75,13 +75,13 @@ pub(crate) struct LogQuery {
 pub(crate) struct LogLine {
     pub(crate) stream: StdStream,
     pub(crate) time: WallTime,
-    /// As written, with its line feed; without one it is part of a longer line.
+    /// The raw bytes, including the newline. Without one, this is a fragment of a longer line.
     pub(crate) bytes: Vec<u8>,
-    /// What `--details` shows: chosen by log options `labels` and `env`.
+    /// Attributes for `--details`, selected by the log options `labels` and `env`.
     pub(crate) details: Labels,
 }
 
-/// Character cells.
+/// Terminal size in character cells.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TerminalSize {
     pub(crate) rows: u16,

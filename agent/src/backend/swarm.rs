@@ -1,4 +1,4 @@
-//! The swarm as an API asks for it: where its leader is, and how to get in.
+//! Swarm types for the API: the leader's location, peer streams and join requests.
 
 use serde::Deserialize;
 use skep_control::engine::Contact;
@@ -6,40 +6,40 @@ use skep_control::model::NodeId;
 use skep_control::model::WorkerAccess;
 use smol::io::{AsyncRead, AsyncWrite};
 
-/// Who answers for the swarm, as this node believes.
+/// This node's view of which node is the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Leadership {
     /// This node.
     Here,
-    /// Another one.
+    /// Another node.
     At(Contact),
-    /// Nobody in reach.
+    /// No leader is reachable.
     Unknown,
     /// This node is in no swarm.
     NoSwarm,
 }
 
-/// Both ways of a byte stream.
+/// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// A stream that another node opened to this node's API.
 pub(crate) struct PeerStream {
-    /// As its certificate proves.
+    /// The peer's ID, authenticated by its certificate.
     pub(crate) node: NodeId,
     pub(crate) stream: Box<dyn Duplex>,
-    /// What it may ask.
+    /// The peer's API access level.
     pub(crate) access: WorkerAccess,
 }
 
-/// Such streams as they come.
+/// Incoming peer streams.
 pub(crate) type PeerStreams = smol::channel::Receiver<PeerStream>;
 
 /// The body of `POST /swarm/join`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct JoinRequest {
-    /// `IP[:PORT]` or empty: as the agent was told at its start.
+    /// `IP[:PORT]`. If empty, the address configured at agent startup.
     pub(crate) listen_addr: String,
     /// An address or an interface, with or without a port, or empty.
     pub(crate) advertise_addr: String,

@@ -1,4 +1,4 @@
-//! Unlock keys as people see them: `SWMKEY-1-` and base64.
+//! The text format of unlock keys: `SWMKEY-1-` followed by base64.
 
 use crate::error::{Error, Result};
 use base64::Engine as _;
@@ -7,8 +7,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use skep_control::model::{UNLOCK_KEY_BYTES, UnlockKey};
 
 const PREFIX: &str = "SWMKEY-1-";
-/// Without padding, and as lenient as Docker's with the bits of the last
-/// letter that say nothing.
+/// Unpadded base64. Like Docker, it ignores the unused bits of the last character.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new()
@@ -17,15 +16,15 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// As `docker swarm unlock-key` shows it.
+/// Formats a key as `docker swarm unlock-key` prints it.
 pub(crate) fn unlock_key_text(key: &UnlockKey) -> String {
     format!("{PREFIX}{}", BASE64.encode(key.bytes()))
 }
 
-/// What somebody gives; `None`: it may be a key, but is none of a manager's.
+/// Parses an unlock key. Returns `None` if it is well-formed but has the wrong length.
 ///
 /// # Errors
-/// Docker's words when it is no key at all.
+/// Docker's `invalid key string` if the text is malformed.
 pub(crate) fn parse_unlock_key(text: &str) -> Result<Option<UnlockKey>> {
     let invalid = || Error::invalid("invalid key string");
     let digits = text.strip_prefix(PREFIX).ok_or_else(invalid)?;
@@ -39,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_written_and_read_as_swarms() {
+    fn unlock_keys_use_swarms_text_format() {
         let key = UnlockKey::new([0xfb; UNLOCK_KEY_BYTES]);
         let text = unlock_key_text(&key);
         assert_eq!(text, "SWMKEY-1-+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/s");

@@ -6,16 +6,16 @@ use skep_control::model::{Labels, WallTime};
 pub(crate) struct Volume {
     pub(crate) name: String,
     pub(crate) driver: String,
-    /// The folder on the host.
+    /// The volume's directory on the host.
     pub(crate) mountpoint: String,
     pub(crate) created: WallTime,
     pub(crate) labels: Labels,
     pub(crate) options: Labels,
-    /// Nobody gave it a name.
+    /// The volume was created without a name.
     pub(crate) anonymous: bool,
-    /// Containers, running or not, that mount it.
+    /// Number of containers, running or not, that mount the volume.
     pub(crate) users: usize,
-    /// Bytes; only when asked for.
+    /// Size in bytes, computed only on request.
     pub(crate) size: Option<i64>,
 }
 

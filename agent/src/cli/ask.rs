@@ -1,10 +1,10 @@
-//! Questions to the user before something is lost.
+//! Confirmation prompts for destructive commands.
 
 use std::io::BufRead;
 
 use super::exit::{self, Exit, Outcome};
 
-/// Asks, unless told not to; a refusal ends the command without failure.
+/// Prompts for confirmation unless `force` is set. Declining exits with status 0.
 pub(super) fn confirm(force: bool, warning: &str) -> Outcome {
     if force {
         return Ok(());

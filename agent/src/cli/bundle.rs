@@ -1,9 +1,7 @@
-//! Bundles: a stack and every image it needs in one file, made, looked at and
-//! deployed.
+//! The `bundle` commands. A bundle is one file with a stack and every image that it needs.
 //!
-//! What a bundle is decides [`skep_images::bundle`]; here are the files, the
-//! node, and the stack, which is resolved when a bundle is made and deployed as
-//! any other.
+//! [`skep_images::bundle`] defines the format. This module handles the files, the node and the
+//! stack, which is resolved at creation and deployed like any other.
 
 mod create;
 mod deploy;
@@ -18,9 +16,9 @@ use serde_json::json;
 use skep_images::bundle::{Bundle, PublicKey};
 use std::path::Path;
 
-/// Bytes of a key's file read at most; one has a tenth of that.
+/// Maximum size of a key file. A real one is about a tenth of this.
 const KEY_BYTES_MAX: u64 = 4 << 10;
-/// Of a config in a bundle's stack whose content is no text, and stands there in base64.
+/// Label on a config in a bundle's stack whose binary content is stored as base64.
 const BASE64_LABEL: &str = "skep.bundle.base64";
 const KEYS: &str = ". key list Only if signed by this minisign public key, or the one in this file";
 
@@ -96,7 +94,7 @@ fn verify(inv: &Invocation) -> Outcome {
     exit::print_line(&format!("{path} is whole, {signed}"))
 }
 
-/// Public keys as they are, or from their files.
+/// Parses public keys, each given literally or as a file path.
 pub(super) fn keys(given: &[String]) -> Outcome<Vec<PublicKey>> {
     let read = |text: &String| -> Outcome<PublicKey> {
         if let Ok(key) = text.parse() {

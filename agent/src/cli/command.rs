@@ -1,5 +1,4 @@
-//! One command: the words that name it, what it takes, and what it is given
-//! when it runs.
+//! The definition of a CLI command and the arguments that it is invoked with.
 
 use super::exit::Outcome;
 use super::flags::Flags;
@@ -7,17 +6,17 @@ use super::http::Client;
 
 /// One command of the client.
 pub(super) struct Command {
-    /// The words that name it, the management form first: `container ls`, `ps`.
+    /// The command's names, with the management form first: `container ls`, `ps`.
     pub(super) names: &'static [&'static str],
-    /// What follows the name in a usage line.
+    /// The text after the name in the usage line.
     pub(super) operands: &'static str,
     pub(super) about: &'static str,
     pub(super) arity: Arity,
     /// Blocks of a flag table, see [`super::flags`].
     pub(super) flags: &'static [&'static str],
-    /// `run` and its like: what follows the image belongs to the container.
+    /// For commands like `run`: arguments after the first operand belong to the container.
     pub(super) flags_end_at_operand: bool,
-    /// Says nothing without a flag: its help is shown then.
+    /// Shows the help if no flag is given.
     pub(super) helps_without_flags: bool,
     pub(super) run: fn(&Invocation) -> Outcome,
 }
@@ -65,7 +64,7 @@ pub(super) enum Arity {
 }
 
 impl Arity {
-    /// What is wrong with `count` operands, as it follows the command's name.
+    /// Returns the error text to print after the command's name if `count` is invalid.
     pub(super) fn complain(self, count: usize) -> Option<String> {
         let plural = |n: usize| if n == 1 { "argument" } else { "arguments" };
         match self {
@@ -82,11 +81,11 @@ impl Arity {
     }
 }
 
-/// One command on its way: what was asked, and whom to ask.
+/// A parsed command line and the client to run it with.
 pub(super) struct Invocation {
     /// The program's name as the user called it.
     pub(super) program: String,
-    /// The command's words as the user wrote them (`container ls`, `ps`).
+    /// The command name as the user typed it (`container ls`, `ps`).
     pub(super) path: String,
     pub(super) flags: Flags,
     pub(super) operands: Vec<String>,

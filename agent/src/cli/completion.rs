@@ -1,8 +1,8 @@
 //! Shell completion.
 //!
-//! The scripts only pass the command line to `skep __complete`, which answers from the
-//! command tables and the node. So an installed script never gets out of date. The
-//! answer has Cobra's format: `WORD<tab>DESCRIPTION` lines, then a `:DIRECTIVE` line.
+//! The scripts only pass the command line to `skep __complete`, which gets candidates from the
+//! command tables and the node, so an installed script never goes out of date. The output has
+//! Cobra's format: `WORD<tab>DESCRIPTION` lines, then a `:DIRECTIVE` line.
 
 use super::command::{Arity, Command, Invocation};
 use super::exit::{self, Exit, Outcome};
@@ -76,7 +76,7 @@ fn script(inv: &Invocation) -> Outcome {
 /// A word and its description.
 type Candidate = (String, String);
 
-/// Prints what may complete the last word of a command line.
+/// Prints the completions for the last word of a command line.
 pub(super) fn answer(program: &str, line: &[String]) -> Outcome {
     let (current, before) = line
         .split_last()
@@ -85,7 +85,7 @@ pub(super) fn answer(program: &str, line: &[String]) -> Outcome {
     found.retain(|(word, _)| word.starts_with(current) && (program != "docker" || word != "agent"));
     found.sort();
     found.dedup_by(|a, b| a.0 == b.0);
-    // A name is the user's text, and must stay one word on one line.
+    // Names are user-controlled, so drop any that would break the line format.
     found.retain(|(word, _)| !word.contains(|c: char| c.is_whitespace() || c.is_control()));
     let lines = found
         .iter()

@@ -1,5 +1,4 @@
-//! `bundle create`: a stack as it would be deployed from here, and its images,
-//! into one file.
+//! `bundle create`: writes a stack, resolved on this machine, and its images to one file.
 
 use super::passphrase::{self, Secrets};
 use super::{BASE64_LABEL, KEY_BYTES_MAX, node};
@@ -116,19 +115,19 @@ fn write(output: &str, recipe: &Recipe<'_>) -> Outcome {
     exit::print_line(&format!("{output}: {}", units::human_size(size as f64)))
 }
 
-/// Takes in what the stack's file refers to; gives the secrets, if they are
-/// wanted.
+/// Makes the stack self-contained by inlining the files that it references. Returns the secrets'
+/// contents if `with_secrets` is set.
 fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
     let specs = loaded.specs("bundle");
     let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
     let stack = &mut loaded.stack;
     for service in stack.services.values_mut() {
-        // Its variables are among the service's by now.
+        // Its variables are already merged into the service's environment.
         service.env_file.0.clear();
         for option in &mut service.security_opt {
             option.take_in_file();
         }
-        // An address has no place in a printed file; a label says the same.
+        // The printed stack file cannot express a host IP, so use the equivalent label.
         for port in service
             .ports
             .0
@@ -144,7 +143,7 @@ fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
     let secrets = stack.secrets.iter_mut().filter(is_new);
     let configs = stack.configs.iter_mut().filter(is_new);
     let mut kept = Secrets::new();
-    // The specs have them in the same order.
+    // `specs.files` has the same order.
     for ((name, content), file) in secrets.chain(configs).zip(&specs.files) {
         if file.kind == FileKind::Config {
             take_in(content, stack::content(file)?);
@@ -160,7 +159,7 @@ fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
     Ok(kept)
 }
 
-/// Puts a config's bytes into the stack's file, which holds texts only.
+/// Inlines a config's content into the stack file. Binary content is base64-encoded.
 fn take_in(config: &mut compose::Content, bytes: Vec<u8>) {
     config.content = String::from_utf8(bytes).unwrap_or_else(|binary| {
         config.labels.0.insert(BASE64_LABEL.into(), "true".into());
@@ -177,7 +176,7 @@ fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn So
     let source = |text: &String| -> Outcome<Box<dyn Source + 'a>> {
         let path = match text.split_once(':') {
             None if text == "socket" => return socket(),
-            // What an archive is, it says itself.
+            // The archive format is detected from its content.
             Some(("docker-archive" | "oci-archive" | "oci-layout" | "oci", path)) => path,
             None if text == "registry" => {
                 let mirrors = inv.flags.list("registry-mirror");
@@ -192,7 +191,7 @@ fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn So
     given.iter().map(source).collect()
 }
 
-/// Who the user is to a registry; nobody, where that cannot be read.
+/// Returns the user's credentials for a registry. Warns and returns `None` if they are unreadable.
 fn login(domain: &str) -> Option<Login> {
     credentials::of_registry(domain).unwrap_or_else(|exit| {
         exit::warn(&exit.message);
@@ -210,7 +209,7 @@ fn secret_key(path: &str) -> Outcome<SecretKey> {
     key.map_err(|e| Exit::failure(format!("{path}: {e}")))
 }
 
-/// Unix seconds, for people who look at a signature.
+/// Returns Unix seconds for the signature's human-readable comment.
 fn now() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_secs())

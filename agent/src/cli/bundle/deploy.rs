@@ -1,8 +1,7 @@
-//! `bundle deploy`: the images go to the node, as far as it has them not, and
-//! then the stack to the swarm.
+//! `bundle deploy`: uploads the layers that the node lacks, then deploys the stack.
 //!
-//! Invariant: the swarm is asked for nothing before the node has taken the
-//! images, and with them the signature that covers the stack too.
+//! Invariant: the swarm is not changed until the node has accepted the images and the signature,
+//! which also covers the stack.
 
 use super::passphrase::{self, Secrets};
 use super::{BASE64_LABEL, KEYS, keys};
@@ -40,7 +39,7 @@ q quiet bool Print no progress",
 fn run(inv: &Invocation) -> Outcome {
     let path = Path::new(&inv.operands[0]);
     let bundle = Bundle::open(path, &keys(inv.flags.list("key"))?)?;
-    // The file's name without what follows its first dot.
+    // The default stack name is the file name up to its first dot.
     let own = path
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
@@ -62,7 +61,7 @@ fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
         text: String::from_utf8_lossy(bundle.stack()?).into_owned(),
         ..File::default()
     };
-    // It was resolved where it was made: nothing here may change it.
+    // The stack was resolved at creation, so the local environment must not affect it.
     let surroundings = Surroundings {
         folder: "/".to_owned(),
         environment: BTreeMap::new(),
@@ -72,8 +71,8 @@ fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
         .and_then(|draft| draft.finish(&BTreeMap::new()))
         .map_err(|problem| Exit::failure(problem.to_string()))?;
     for (name, content) in loaded.stack.secrets.iter().chain(&loaded.stack.configs) {
-        // What lies on the machine of whoever deploys is none of a bundle's business.
-        // An empty content reads as the folder itself.
+        // A bundle must not read files or variables from the deploying machine. An empty `file`
+        // resolves to the base directory, `/`.
         let names_file = !["", "/"].contains(&content.file.as_str());
         if names_file || !content.environment.name.is_empty() {
             return Err(Exit::failure(format!(
@@ -93,8 +92,8 @@ fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
     Ok((loaded.stack, specs))
 }
 
-/// Contents of the stack's secrets and configs, in the order of the specs. A
-/// secret that the bundle does not bring must be there.
+/// Returns the contents of the stack's secrets and configs, in the order of the specs. A secret
+/// that is not in the bundle must already exist in the swarm.
 fn contents(
     inv: &Invocation,
     bundle: &Bundle,
@@ -117,7 +116,7 @@ fn contents(
             Err(fault) if fault.is_not_found() => false,
             Err(fault) => return Err(fault.into()),
         };
-        // Nobody is asked for the passphrase of what is there already.
+        // Do not prompt for the passphrase if the secret already exists.
         let opens = !is_there || inv.flags.changed("passphrase-file");
         if let (true, None, Some(sealed)) = (opens, &secrets, bundle.secrets()?) {
             let passphrase = passphrase::ask(inv, "Passphrase of the secrets: ")?;
@@ -135,8 +134,7 @@ fn contents(
     Ok(contents)
 }
 
-/// Sends what the node has not got yet: all of it, or what is left of a try
-/// that was cut off.
+/// Uploads the layers that the node lacks, resuming any interrupted upload.
 fn send(inv: &Invocation, bundle: &Bundle) -> Outcome {
     let layers = bundle.kept_as();
     let blobs: Vec<&Digest> = layers.values().collect();
@@ -162,14 +160,14 @@ fn send(inv: &Invocation, bundle: &Bundle) -> Outcome {
     progress::show(inv.client.request(Method::POST, &path, upload)?, quiet)
 }
 
-/// Layers that were cut off, with the bytes that the node has of each.
+/// Returns the partially uploaded layers and how many bytes the node has of each.
 fn begun(inv: &Invocation, missing: &[&str]) -> Outcome<BTreeMap<Digest, u64>> {
     let told = match inv
         .client
         .post("/skep/v1/blobs/begun", Some(json!(missing)))
     {
         Ok(told) => told,
-        // An older node keeps whole layers only.
+        // Older nodes do not keep partial layers.
         Err(fault) if fault.is_not_found() => return Ok(BTreeMap::new()),
         Err(fault) => return Err(fault.into()),
     };

@@ -1,4 +1,4 @@
-//! The images of a node, or of a dockerd, for a bundle that is made of them.
+//! A skep node or a dockerd as the image source for a bundle.
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{Exit, Outcome};
@@ -11,8 +11,8 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
 
-/// Whoever answers at the socket. dockerd gives no single blobs: what it has of
-/// `images` is saved first, to a file without a name beside `output`.
+/// Returns the daemon at the socket as an image source. dockerd cannot serve single blobs, so its
+/// copies of `images` are first saved to an unlinked file next to `output`.
 pub(super) fn source<'a>(
     inv: &'a Invocation,
     images: &[String],
@@ -24,7 +24,7 @@ pub(super) fn source<'a>(
     let name = format!("the Docker at {}", inv.client.host());
     let mut held = Vec::new();
     for image in images {
-        // Without a tag it would save all that it has of that name.
+        // Without a tag, dockerd would save every tag of the repository.
         let image = image.parse::<Reference>()?.tagged().familiar();
         if there(inv.client.get_text(&format!("/images/{image}/json")))?.is_some() {
             held.push(image);
@@ -54,10 +54,10 @@ pub(super) fn source<'a>(
     Ok(Box::new(Saved { name, archive }))
 }
 
-/// What a dockerd has saved.
+/// An archive saved from dockerd.
 struct Saved {
     name: String,
-    /// `None`: it has none of the images.
+    /// `None` if dockerd has none of the images.
     archive: Option<Archive>,
 }
 
@@ -77,7 +77,7 @@ impl Source for Saved {
 
 struct Node<'a>(&'a Invocation);
 
-/// As much of `/distribution` as is needed.
+/// The needed part of the `/distribution` response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Distribution {
@@ -102,7 +102,7 @@ impl Source for Node<'_> {
     }
 
     fn has(&self, layer: &Digest) -> Result<bool> {
-        // The node may have it come from another one.
+        // Request the blob, because the node may fetch it from another node.
         Ok(self.open(layer)?.is_some())
     }
 
@@ -111,7 +111,7 @@ impl Source for Node<'_> {
     }
 }
 
-/// What is not there is no failure.
+/// Maps a 404 response to `None`.
 fn there<T>(answer: std::result::Result<T, Fault>) -> Result<Option<T>> {
     match answer {
         Ok(answer) => Ok(Some(answer)),

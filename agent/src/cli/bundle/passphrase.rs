@@ -1,5 +1,4 @@
-//! Secrets on their way in a bundle: sealed to a passphrase, which nobody but
-//! people has.
+//! Encrypts a bundle's secrets with a passphrase that only the users know.
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{Exit, Outcome};
@@ -15,27 +14,27 @@ use std::num::NonZeroU32;
 
 pub(super) const FLAGS: &str = ". passphrase-file string Read the passphrase of the secrets from here, not from standard input";
 
-/// OWASP's advice for PBKDF2 with SHA-256: half a second on a small board.
+/// OWASP's recommendation for PBKDF2 with SHA-256. Takes half a second on a small node.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
-/// A bundle that asks for more wants to keep its reader busy.
+/// Upper limit, so that a malicious bundle cannot tie up the CPU.
 const ROUNDS_MAX: u32 = 10_000_000;
 const SALT_BYTES: usize = 16;
 const PASSPHRASE_BYTES_MAX: u64 = 4 << 10;
 
-/// Contents by the names that the stack's file has for them.
+/// Secret contents, keyed by their names in the stack file.
 pub(super) type Secrets = BTreeMap<String, Vec<u8>>;
 
-/// What a bundle holds of secrets. Bytes are base64.
+/// The encrypted secrets as stored in a bundle. Binary fields are base64.
 #[derive(Serialize, Deserialize)]
 struct Sealed {
-    /// Of PBKDF2 with HMAC-SHA-256.
+    /// Iterations of PBKDF2 with HMAC-SHA-256.
     rounds: u32,
     salt: String,
-    /// ChaCha20-Poly1305 under a key that is used once, hence without a nonce.
+    /// ChaCha20-Poly1305 ciphertext. The key is used once, so no nonce is stored.
     sealed: String,
 }
 
-/// The passphrase, from a file or whoever is asked.
+/// Reads the passphrase from `--passphrase-file`, or prompts for it.
 pub(super) fn ask(inv: &Invocation, prompt: &str) -> Outcome<String> {
     let passphrase = match inv.flags.str("passphrase-file") {
         "" => swarm::read_secret(prompt)?,
@@ -104,7 +103,7 @@ fn key(passphrase: &str, salt: &[u8], rounds: NonZeroU32) -> Outcome<LessSafeKey
         .map_err(|_| Exit::failure("no key can be made of the passphrase"))
 }
 
-/// Every bundle has its own salt, and so its own key.
+/// Returns a fixed nonce. This is safe because every bundle has its own salt and thus its own key.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_passphrase_opens_and_nothing_changed() {
+    fn decryption_needs_the_right_passphrase_and_valid_parameters() {
         let secrets = Secrets::from([("password".to_owned(), vec![0, 255, 7])]);
         let sealed = seal(&secrets, "open sesame").unwrap();
         assert_eq!(open(&sealed, "open sesame").unwrap(), secrets);

@@ -1,5 +1,5 @@
-//! A container's or an exec's streams joined to the user's: `attach`,
-//! `start -a`, and what `run` and `exec` build on.
+//! Connects the user's stdio to a container or exec. Implements `attach` and `start -a`, and is
+//! used by `run` and `exec`.
 
 use std::io::{self, Write};
 use std::net::Shutdown;
@@ -31,7 +31,7 @@ a attach bool Show what it writes, and pass signals on
 . detach-keys string Keys that detach instead of ctrl-p,ctrl-q
 i interactive bool Attach standard input";
 
-/// Which streams, and how.
+/// The streams to attach and their settings.
 pub(super) struct Streams {
     pub(super) stdin: bool,
     pub(super) stdout: bool,
@@ -41,7 +41,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    /// The query of the attach call.
+    /// Returns the query string of the attach request.
     fn query(&self) -> Query {
         Query::new()
             .with("stream", "1")
@@ -61,7 +61,7 @@ pub(super) enum Ended {
     Detached,
 }
 
-/// Streams being copied.
+/// An active attachment and the threads that copy its streams.
 pub(super) struct Attached {
     output: Option<JoinHandle<io::Result<()>>>,
     input: Option<JoinHandle<()>>,
@@ -71,7 +71,7 @@ pub(super) struct Attached {
 }
 
 impl Attached {
-    /// Begins to copy between the user's streams and a connection taken over.
+    /// Starts copying between the user's stdio and a hijacked connection.
     pub(super) fn begin(
         (stream, early): (UnixStream, Vec<u8>),
         streams: &Streams,
@@ -110,7 +110,7 @@ impl Attached {
         })
     }
 
-    /// Waits for the streams to end and puts the terminal back.
+    /// Waits for the streams to end and restores the terminal.
     pub(super) fn finish(mut self) -> Outcome<Ended> {
         let copied = match (self.output.take(), self.input.take()) {
             (Some(output), _) => output
@@ -133,7 +133,7 @@ impl Attached {
         }
     }
 
-    /// Gives up, whatever is still under way.
+    /// Closes the connection without waiting for pending data.
     pub(super) fn abandon(self) {
         let _ = self.stream.shutdown(Shutdown::Both);
         if let Some(output) = self.output {
@@ -142,8 +142,8 @@ impl Attached {
     }
 }
 
-/// Copies standard input until it ends or the user detaches. The end of input
-/// closes one direction only: output goes on.
+/// Copies stdin until EOF or until the user detaches. EOF only half-closes the connection, so
+/// output continues.
 fn send_input(mut to: UnixStream, keys: Option<Vec<u8>>, detached: &AtomicBool) {
     let stdin = io::stdin();
     match keys {
@@ -189,13 +189,13 @@ pub(super) fn attach(client: &Client, id: &str, streams: &Streams) -> Outcome<At
     Attached::begin(connection, streams)
 }
 
-/// Asks to be told when a container exits; the answer is held back until it does.
+/// Starts waiting for a container. The response body arrives when the container exits.
 pub(super) fn wait(client: &Client, id: &str, condition: &str) -> Outcome<Response> {
     let query = Query::new().some("condition", condition);
     Ok(client.request(Method::POST, &path(id, &query.on("/wait")), Upload::Nothing)?)
 }
 
-/// The exit of a container that was waited for, as this process's own.
+/// Reads a wait response and uses the container's exit code as this process's.
 pub(super) fn exit_with(waiting: Response) -> Outcome {
     let answer = waiting.json()?;
     let message = answer.text("Error.Message");
@@ -209,16 +209,16 @@ pub(super) fn exit_with(waiting: Response) -> Outcome {
     }
 }
 
-/// What signals do while streams are attached.
+/// Signal handling while streams are attached.
 #[derive(Clone)]
 pub(super) struct Watch {
-    /// The container that signals are passed on to; none keeps their effect.
+    /// The container to forward signals to. With `None`, termination signals end this process.
     pub(super) proxy_to: Option<String>,
-    /// Where the terminal's size is told, `/containers/…` or `/exec/…`.
+    /// The resource to resize on SIGWINCH, `/containers/…` or `/exec/…`.
     pub(super) resize: Option<String>,
 }
 
-/// Handles signals in a thread of its own, to the end of the process.
+/// Handles signals on a separate thread until the process exits.
 pub(super) fn watch(mut signals: Signals, host: &Host, watch: Watch) {
     let host = host.clone();
     std::thread::spawn(move || {
@@ -246,7 +246,7 @@ fn tell_size(client: &Client, resize: &str) -> bool {
     tell_size_and(client, resize, 0)
 }
 
-/// Tells a size so much larger than it is: a change makes programs draw anew.
+/// Sends the terminal size plus `more`. A size change makes programs redraw.
 fn tell_size_and(client: &Client, resize: &str, more: u16) -> bool {
     let Some((rows, columns)) = terminal::size() else {
         return true;
@@ -264,7 +264,7 @@ fn tell_size_and(client: &Client, resize: &str, more: u16) -> bool {
 const RESIZE_ATTEMPTS: u32 = 10;
 const RESIZE_WAIT: Duration = Duration::from_millis(10);
 
-/// Tells the terminal's size once there is a terminal to tell.
+/// Sends the initial terminal size, retrying until the remote TTY exists.
 pub(super) fn first_size(client: &Client, resize: &str) {
     for attempt in 0..RESIZE_ATTEMPTS {
         if tell_size(client, resize) {
@@ -274,12 +274,12 @@ pub(super) fn first_size(client: &Client, resize: &str) {
     }
 }
 
-/// The resource that a container's terminal size is told to.
+/// Returns the resource path for resize requests.
 pub(super) fn resize_path(kind: &str, id: &str) -> String {
     format!("/{kind}/{}", escape(id))
 }
 
-/// A terminal is promised to the container only when there is one.
+/// Fails if an interactive TTY is requested but stdin is not a terminal.
 pub(super) fn check_terminal(stdin: bool, tty: bool) -> Outcome {
     if stdin && tty && !terminal::stdin_is_terminal() {
         return Err(Exit::failure("the input device is not a TTY"));
