@@ -1,14 +1,15 @@
-//! Frames between this node's bridges and the datagrams that others bring.
+//! Userspace overlay forwarder between this node's bridges and QUIC datagrams.
 //!
 //! ```text
 //!   bridge ─ TAP device ─► fate ─┬─► Courier ─► another node
-//!      ▲          ▲              └─► an answer, back to the device
+//!      ▲          ▲              └─► an ARP or NDP reply, back to the device
 //!      └──────────┴────────────────── land ◄── another node
 //! ```
 //!
-//! Owns the open devices, one a network. Invariants: nobody waits for a frame:
-//! what cannot be taken now is dropped, as a wire would; the core's lock is not
-//! taken for one. It does not know connections.
+//! Holds one open TAP device per network. QUIC connections are the `Courier`'s concern.
+//!
+//! Invariants: forwarding never blocks, so a frame that cannot be accepted immediately is
+//! dropped. Forwarding never takes the network core's lock.
 
 use super::behind::{Behind, Fate};
 use super::tap;
@@ -22,28 +23,27 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
-/// Frames that one network sends before others have their turn: QUIC sends 20
-/// datagrams in one of its own, which these are when each takes two. Were there
-/// more, the surplus would be dropped before the wire is full.
+/// Frames that one network sends before yielding. QUIC sends 20 datagrams per turn, and a frame may
+/// need two. With a larger batch, the excess would be dropped before the link is saturated.
 const AT_ONCE: usize = 10;
 
-/// Brings frames to other nodes.
+/// Sends frames to other nodes.
 pub(crate) trait Courier: Send + Sync {
-    /// Sends it, or drops it; never waits.
+    /// Sends the frame or drops it. Never blocks.
     fn carry(&self, to: &Contact, vni: u32, frame: &[u8]);
 }
 
-/// All networks whose frames go in datagrams; a clone is the same.
+/// The forwarders of all networks that use QUIC datagrams. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Ferries {
     courier: Arc<OnceLock<Box<dyn Courier>>>,
-    /// By the network's identifier.
+    /// The open forwarders by VNI.
     open: Arc<RwLock<BTreeMap<u32, Open>>>,
 }
 
 struct Open {
     ferry: Arc<Ferry>,
-    /// Ends when it is dropped, or when the device is gone.
+    /// The task that reads the TAP device. It ends when dropped or when the device is deleted.
     outward: Task<()>,
 }
 
@@ -54,13 +54,13 @@ struct Ferry {
 }
 
 impl Ferries {
-    /// Who brings frames to others from now on; the first one stays.
+    /// Sets the sender for outgoing frames. Only the first call has an effect.
     pub(crate) fn set_courier(&self, courier: Box<dyn Courier>) {
         let _ = self.courier.set(courier);
     }
 
-    /// Opens a network's device unless it is open, and says who is behind
-    /// which node. `is_new`: the device was made anew.
+    /// Opens a network's TAP device if necessary, and updates its forwarding table. `is_new` means
+    /// that the device was recreated and must be reopened.
     pub(super) fn open(&self, vni: u32, device: &str, is_new: bool, behind: Behind) -> Result<()> {
         let mut open = write(&self.open);
         if let Some(Open { ferry, outward }) = open.get(&vni)
@@ -83,13 +83,13 @@ impl Ferries {
         Ok(())
     }
 
-    /// Closes all others.
+    /// Closes the devices of all networks that are not in `wanted`.
     pub(super) fn keep_only(&self, wanted: &BTreeSet<u32>) {
         write(&self.open).retain(|vni, _| wanted.contains(vni));
     }
 
-    /// Takes in a frame that a node sent. One of a network that this node does
-    /// not have, or that the sender may not send, is dropped.
+    /// Delivers a frame received from another node. Drops it if the network is not open here or the
+    /// sender may not send it.
     pub(crate) fn land(&self, from: &NodeId, vni: u32, frame: &[u8]) {
         let ferry = read(&self.open).get(&vni).map(|open| open.ferry.clone());
         let Some(ferry) = ferry else {
@@ -108,7 +108,7 @@ impl Ferry {
         read(&self.behind).clone()
     }
 
-    /// Sends a few frames on their way.
+    /// Reads and forwards one batch of frames.
     fn some(&self, courier: Option<&dyn Courier>, buffer: &mut [u8]) -> io::Result<()> {
         let behind = self.behind();
         let mut device = self.device.get_ref();
@@ -128,7 +128,7 @@ impl Ferry {
         Ok(())
     }
 
-    /// To the bridge.
+    /// Writes a frame to the TAP device, and so to the bridge.
     fn give(&self, frame: &[u8]) {
         if let Err(e) = self.device.get_ref().write(frame) {
             log::debug!("network {}: a frame is dropped: {e}", self.vni);
@@ -136,7 +136,7 @@ impl Ferry {
     }
 }
 
-/// Brings what a bridge gives to other nodes, as long as the device is there.
+/// Forwards frames from the bridge to other nodes for as long as the device exists.
 async fn outward(courier: Arc<OnceLock<Box<dyn Courier>>>, ferry: Arc<Ferry>) {
     let mut buffer = vec![0; FRAME_MAX];
     loop {
@@ -150,7 +150,7 @@ async fn outward(courier: Arc<OnceLock<Box<dyn Courier>>>, ferry: Arc<Ferry>) {
             Err(e) => Err(e),
         };
         if let Err(e) = went_on {
-            // Somebody removed it: the next look makes it anew.
+            // The device was deleted. The next link scan recreates it.
             return log::debug!("network {}: its device: {e}", ferry.vni);
         }
     }

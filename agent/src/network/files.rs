@@ -1,15 +1,14 @@
-//! Text of a container's /etc/resolv.conf and /etc/hosts. Pure.
+//! Generates a container's `/etc/resolv.conf` and `/etc/hosts`. No I/O.
 
 use super::rules::RESOLVER;
 use crate::error::{Error, Result};
 use skep_control::model::{Config, HostConfig};
 use std::net::IpAddr;
 
-/// Resolvers of last resort, where the node has none but its own loopback's:
-/// Docker's.
+/// Docker's fallback resolvers, used if the node has only loopback resolvers.
 const LAST_RESORT: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 
-/// What a resolv.conf says.
+/// A parsed `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Resolvers {
     pub(super) servers: Vec<String>,
@@ -33,7 +32,7 @@ impl Resolvers {
         parsed
     }
 
-    /// With what the user asked for in place of what the node has.
+    /// Replaces the node's settings with those that the user specified.
     pub(super) fn overridden(
         mut self,
         servers: &[String],
@@ -44,7 +43,7 @@ impl Resolvers {
             self.servers = servers.to_vec();
         }
         if !search.is_empty() {
-            // A single dot is the way to ask for none.
+            // A single dot means no search domains.
             self.search = search.iter().filter(|s| *s != ".").cloned().collect();
         }
         if !options.is_empty() {
@@ -53,7 +52,7 @@ impl Resolvers {
         self
     }
 
-    /// Without servers that are not there in another namespace.
+    /// Removes loopback servers, which are unreachable from another namespace.
     pub(super) fn without_loopback(mut self) -> Self {
         self.servers.retain(|server| !is_loopback(server));
         if self.servers.is_empty() {
@@ -62,7 +61,7 @@ impl Resolvers {
         self
     }
 
-    /// The same, with the node's embedded resolver as the only one.
+    /// Makes the embedded resolver the only server, and defaults `ndots` to 0.
     pub(super) fn embedded(mut self) -> Self {
         self.servers = vec![RESOLVER.to_string()];
         if !self.options.iter().any(|o| o.starts_with("ndots:")) {
@@ -126,7 +125,7 @@ fn breaks_line(c: char) -> bool {
     c.is_control() && c != '\t'
 }
 
-/// Appends exactly one line, also for containers from before [`check_names`].
+/// Appends exactly one line, even for containers created before [`check_names`] existed.
 fn push_line(text: &mut String, line: &str) {
     text.push_str(&line.replace(breaks_line, "_"));
     text.push('\n');
@@ -145,10 +144,11 @@ ff00::\tip6-mcastprefix\n\
 ff02::1\tip6-allnodes\n\
 ff02::2\tip6-allrouters\n";
 
-/// The word that stands for the node's own address in `--add-host`.
+/// The keyword for the node's own address in `--add-host`.
 const HOST_GATEWAY: &str = "host-gateway";
 
-/// `own`: the container's addresses; `gateway`: what `host-gateway` stands for.
+/// Returns the text of `/etc/hosts`. `own` holds the container's addresses, and `gateway` is the
+/// address for `host-gateway`.
 pub(super) fn hosts(
     own: &[String],
     hostname: &str,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_resolvers_do_not_leave_the_node() {
+    fn loopback_resolvers_are_not_passed_to_containers() {
         let plain = Resolvers::parse(NODE).without_loopback();
         assert_eq!(
             plain.text(),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn user_networks_ask_the_embedded_resolver() {
+    fn user_defined_networks_use_the_embedded_resolver() {
         let text = Resolvers::parse(NODE)
             .overridden(&[], &strings(&["."]), &[])
             .embedded()
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_has_the_container_and_what_was_added() {
+    fn hosts_lists_the_container_and_extra_hosts() {
         let text = hosts(
             &strings(&["172.17.0.2"]),
             "web",

@@ -1,10 +1,12 @@
-//! Flows of containers that are to be forgotten, aside from all else.
+//! Deletes stale conntrack entries on a background thread.
 //!
-//! To look for a namespace's flows the kernel walks the table of all, which
-//! takes tens of milliseconds even when there are none: names and virtual
-//! addresses of many containers cannot wait for that. Invariants: what was
-//! asked last of a container holds, and is looked for after its tables were
-//! changed; one thread does it, and ends when nothing is left to do.
+//! To dump one namespace's flows, the kernel walks the global table, which takes tens of
+//! milliseconds even if there are none. DNS and VIP updates for many containers cannot wait for
+//! that.
+//!
+//! Invariants: the latest request for a container replaces earlier ones, and runs after the
+//! container's tables have been updated. A single thread does the work and exits when the queue is
+//! empty.
 
 use super::balance::Led;
 use super::conntrack::{self, Flows};
@@ -17,22 +19,22 @@ use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Bytes: a dump's answers lie on the heap.
+/// The worker's stack size. It can be small because dump replies are stored on the heap.
 const THREAD_STACK_BYTES: usize = 128 << 10;
 
-/// A socket of netfilter's in a container's namespace.
+/// A netfilter netlink socket in a container's namespace.
 pub(super) type Socket = Arc<Mutex<Conversation>>;
 
-/// What misleads, of one container.
+/// A request to delete one container's stale flows.
 pub(super) struct Task {
     pub(super) socket: Socket,
-    /// Its virtual addresses, by network.
+    /// The container's VIPs and their backends, per network.
     pub(super) led: Vec<Arc<Led>>,
-    /// Its tables are others by now, and another task follows.
+    /// Set when the container's tables have changed again and a newer task will follow.
     pub(super) is_outdated: Arc<AtomicBool>,
-    /// Who lives in the cluster.
+    /// The addresses of all running containers in the cluster.
     pub(super) alive: Arc<BTreeSet<IpAddr>>,
-    /// Who answers nothing any more, whatever the others say.
+    /// Addresses whose flows are deleted regardless of the other fields.
     pub(super) gone: BTreeSet<IpAddr>,
 }
 
@@ -52,9 +54,10 @@ impl Task {
 
 #[derive(Default)]
 struct Queue {
-    /// One a container.
+    /// At most one task per container.
     waiting: VecDeque<Task>,
-    /// Whose flows the node itself is to forget: all of them, and UDP's.
+    /// Addresses whose flows are deleted in the host namespace: first for all protocols, then for
+    /// UDP only.
     here: [BTreeSet<IpAddr>; 2],
     is_busy: bool,
 }
@@ -63,7 +66,7 @@ struct Queue {
 pub(super) struct Forgetting(Arc<Mutex<Queue>>);
 
 impl Forgetting {
-    /// In a container.
+    /// Queues a cleanup in a container's namespace.
     pub(super) fn add(&self, mut task: Task) {
         let mut queue = self.queue();
         let mut waiting = queue.waiting.iter_mut();
@@ -76,7 +79,7 @@ impl Forgetting {
         self.wake(queue);
     }
 
-    /// In the node's own namespace: flows that one of these takes part in.
+    /// Queues the deletion of these addresses' flows in the host namespace.
     pub(super) fn add_here(&self, gone: BTreeSet<IpAddr>, is_udp_only: bool) {
         if gone.is_empty() {
             return;
@@ -91,14 +94,14 @@ impl Forgetting {
             return;
         }
         let worker = self.clone();
-        // It stands in the namespace of who starts it.
+        // The thread inherits the caller's network namespace.
         let thread = std::thread::Builder::new()
             .name("flows".into())
             .stack_size(THREAD_STACK_BYTES)
             .spawn(move || worker.work());
         match thread {
             Ok(_) => queue.is_busy = true,
-            // They wait for the next change.
+            // The tasks stay queued until the next change.
             Err(e) => log::warn!("network: flows to who is gone are kept: {e}"),
         }
     }
@@ -114,7 +117,7 @@ impl Forgetting {
         }
     }
 
-    /// `None`: nothing is left.
+    /// Takes the next work from the queue. Returns `None` if it is empty.
     fn next(&self) -> Option<([BTreeSet<IpAddr>; 2], Option<Task>)> {
         let mut queue = self.queue();
         let (here, task) = (std::mem::take(&mut queue.here), queue.waiting.pop_front());
@@ -126,7 +129,7 @@ impl Forgetting {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until all is forgotten.
+    /// Waits until the queue has been processed.
     #[cfg(test)]
     pub(super) fn settle(&self) {
         while self.queue().is_busy {

@@ -47,7 +47,7 @@ impl Core {
         if drops.is_empty() {
             return drops;
         }
-        // Docker on the same board filters for its own bridges.
+        // A Docker daemon on the same node filters its own bridges.
         let (dockers, others): (Vec<&String>, Vec<&String>) = self
             .foreign_bridges
             .iter()

@@ -1,7 +1,6 @@
-//! Which process of the node has a port, for who is told that it is taken.
+//! Finds the process that holds a host port, for "port in use" messages.
 //!
-//! To look for it is to look at every process: this is for who is refused, and
-//! for ports that are new.
+//! The search scans every process, so it is only used for failed binds and for new ports.
 
 use super::netlink::{Conversation, Message, u32_at};
 use super::nft::Protocol;
@@ -11,23 +10,22 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// In the kernel's tables, the socket of what has no process any more.
+/// The inode that `/proc/net` shows for a socket that no longer belongs to a process.
 const NONE: &str = "0";
 
-/// The process, for people; `None`: nobody who can be seen.
+/// Returns the name of the process that holds the address, or `None` if none is visible.
 pub(super) fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
     let (ip, port) = (address.ip(), address.port());
     let own = written(ip);
     let collides = |other: &str| ip.is_unspecified() || is_any(other) || other == own;
     let family = if ip.is_ipv4() { "" } else { "6" };
     let socket = socket_at(&table(protocol, family), port, collides);
-    // One of IPv6 may have the port of IPv4, too.
+    // A dual-stack IPv6 socket may also hold the IPv4 port.
     let socket = socket.or_else(|| socket_at(&table(protocol, "6"), port, is_any))?;
     shown(processes(&BTreeSet::from([socket.as_str()])).get(&socket)?)
 }
 
-/// Whether something has the port at a loopback address, and nothing but this agent
-/// at another.
+/// Returns whether the port is bound on loopback, and on other addresses only by this agent.
 pub(super) fn is_only_on_loopback(protocol: Protocol, port: u16) -> bool {
     let tables = ["", "6"].map(|family| table(protocol, family));
     let rows = tables
@@ -71,19 +69,19 @@ fn is_loopback_octets(octets: &[u8]) -> bool {
     }
 }
 
-/// A process' name, for people. Not its number: who is started again and again
-/// would be news to every node.
+/// Returns a process's name for messages. Omits the PID, because a process that keeps restarting
+/// would cause an update to every node.
 pub(super) fn shown(process: &Path) -> Option<String> {
     let name = fs::read_to_string(process.join("comm")).ok()?;
     Some(name.trim_end().escape_debug().to_string())
 }
 
-/// The folder in `/proc` of the first process that has each of these sockets.
+/// Returns the `/proc` directory of the first process that holds each socket.
 pub(super) fn processes(sockets: &BTreeSet<&str>) -> BTreeMap<String, PathBuf> {
     let mut found = BTreeMap::new();
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = process.file_name();
-        // Not `self`, which is one of them.
+        // Skip non-PID entries such as `self`, which duplicates a PID.
         if name.to_string_lossy().parse::<u32>().is_err() {
             continue;
         }
@@ -102,8 +100,8 @@ pub(super) fn processes(sockets: &BTreeSet<&str>) -> BTreeMap<String, PathBuf> {
     found
 }
 
-/// Where the kernel has the table of a protocol's sockets in this thread's
-/// network; `family` is empty or `6`.
+/// Returns the path of a protocol's socket table for this thread's network namespace. `family` is
+/// empty or `6`.
 fn path(protocol: Protocol, family: &str) -> String {
     format!("/proc/thread-self/net/{}{family}", protocol.as_str())
 }
@@ -112,12 +110,12 @@ fn table(protocol: Protocol, family: &str) -> String {
     fs::read_to_string(path(protocol, family)).unwrap_or_default()
 }
 
-/// Ports with a listener at another address than loopback, each with its socket.
+/// Returns the ports with a non-loopback listener, each with its socket inode.
 pub(super) fn waiting(protocol: Protocol) -> BTreeMap<u16, String> {
     let mut found = BTreeMap::new();
     for family in ["", "6"] {
         let Ok(table) = fs::File::open(path(protocol, family)) else {
-            // A machine without IPv6.
+            // The host has no IPv6.
             continue;
         };
         for (port, socket) in waiting_in(protocol, BufReader::new(table)) {
@@ -127,11 +125,11 @@ pub(super) fn waiting(protocol: Protocol) -> BTreeMap<u16, String> {
     found
 }
 
-/// The same of TCP without the kernel's table: for that it goes through all places
-/// that connections may have, ten milliseconds long on a machine with much memory.
+/// Does the same as `waiting` for TCP, but through `sock_diag`. Reading the table in `/proc` walks
+/// the whole connection hash table, which takes 10 ms on a host with a lot of memory.
 ///
 /// # Errors
-/// The kernel has no `tcp_diag`.
+/// Fails if the kernel has no `tcp_diag`.
 pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
     const SOCK_DIAG: isize = 4;
     const BY_FAMILY: u16 = 20;
@@ -142,7 +140,7 @@ pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
     for family in [2, 10] {
         let mut payload = vec![family, Protocol::Tcp.number(), 0, 0];
         payload.extend(STATE_LISTEN.to_ne_bytes());
-        // At any port and address.
+        // Match any port and address.
         payload.extend([0; 48]);
         let request = Message {
             kind: BY_FAMILY,
@@ -174,7 +172,7 @@ fn listeners_in(
     table: impl BufRead,
 ) -> impl Iterator<Item = (bool, u16, String)> {
     let is_tcp = protocol == Protocol::Tcp;
-    // A socket of UDP that speaks with one other alone is a client's.
+    // A connected UDP socket belongs to a client, so match only unconnected ones.
     let state = if is_tcp { "0A" } else { "07" };
     let waits = move |line: &String| line.split_whitespace().nth(3) == Some(state);
     let lines = table.lines().skip(1).map_while(Result::ok);
@@ -191,8 +189,8 @@ fn listeners_in(
     })
 }
 
-/// The number of the first socket at a port and one of `addresses`, in the
-/// kernel's table of a protocol's sockets.
+/// Returns the inode of the first socket in `table` that is bound to `port` at an address accepted
+/// by `addresses`.
 fn socket_at(table: &str, port: u16, addresses: impl Fn(&str) -> bool) -> Option<String> {
     let port = format!("{port:04X}");
     table.lines().skip(1).find_map(|line| {
@@ -208,7 +206,7 @@ fn is_any(address: &str) -> bool {
     address.bytes().all(|digit| digit == b'0')
 }
 
-/// An address as in the kernel's tables: by words, in this machine's order.
+/// Formats an address as in `/proc/net`: hexadecimal 32-bit words in native byte order.
 fn written(address: IpAddr) -> String {
     let word = |word: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(word));
     match address {
@@ -256,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_tells_the_same_in_both_ways() {
+    fn sock_diag_and_proc_report_the_same_listener() {
         let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let socket = waiting(Protocol::Tcp).remove(&port);
@@ -266,11 +264,11 @@ mod tests {
     }
 
     #[test]
-    fn this_very_process_is_named() {
+    fn holder_names_the_current_process() {
         let own = fs::read_to_string("/proc/self/comm").unwrap();
         for address in ["127.0.0.1:0", "[::]:0"] {
             let Ok(socket) = std::net::UdpSocket::bind(address) else {
-                // A machine without IPv6.
+                // The host has no IPv6.
                 continue;
             };
             let mut address = socket.local_addr().unwrap();

@@ -1,9 +1,8 @@
-//! Published ports through any node, on this one: which containers stand on
-//! the ingress network, which backends are near, and that every task answers
-//! by the node that led its client in.
+//! The routing mesh on this node: finds the containers on the ingress network, prefers local
+//! backends, and makes each task reply through the node that received the client's connection.
 //!
-//! Invariant: what is there and right is not touched, so that no flow notices
-//! another's coming or going.
+//! Invariant: state that is already correct is not touched, so adding or removing a container does
+//! not disturb other flows.
 
 use super::attach::Sandbox;
 use super::core::{Core, warn};
@@ -25,28 +24,28 @@ use std::path::PathBuf;
 
 /// A container on the ingress network.
 struct Place<'a> {
-    /// Its container's name.
+    /// The container's name.
     task: &'a str,
     netns: PathBuf,
     own: Vec<Prefix>,
-    /// Where its ways out start, one a family at most.
+    /// The source addresses of its default routes, at most one per IP family.
     out: Vec<IpAddr>,
 }
 
-/// Containers looked after at a time, in turn: to enter a namespace costs a
-/// thread, and an idle node is to stay idle.
+/// Containers checked per periodic scan, in round-robin order. Entering a namespace needs a thread,
+/// and an idle node should stay idle.
 const LOOKS_AT_ONCE: usize = 4;
 
 impl Core {
-    /// The network over which nodes lead clients to tasks elsewhere.
+    /// Returns the ingress network, over which nodes forward clients to tasks on other nodes.
     pub(super) fn ingress(&self) -> Option<NetworkId> {
         let mut all = self.catalog.all();
         let found = all.find(|record| record.spec.ingress);
         found.map(|record| record.id.clone())
     }
 
-    /// Services' ports that this node holds, with the backends that it leads
-    /// to: near ones as long as there is one.
+    /// Returns the service ports that this node has bound, with their backends. Uses only local
+    /// backends if there are any.
     pub(super) fn service_ports(&self) -> Vec<Published> {
         let near = self.own_addresses();
         let ports = self.wanted_ports().into_iter().filter(|port| {
@@ -83,8 +82,8 @@ impl Core {
         prefixes.map(|prefix| prefix.address).collect()
     }
 
-    /// Who is gone from the cluster answers nothing any more: what comes in an
-    /// old flow is led to somebody else, who says so.
+    /// Deletes the conntrack entries of containers that have left the cluster. Further packets of
+    /// those flows reach another backend, which rejects them instead of leaving the client waiting.
     pub(super) fn flush_gone(&mut self, routes: &Routes) {
         let living = routes.endpoints.iter().map(|of| of.address.ip).collect();
         let before = std::mem::replace(&mut self.living, living);
@@ -93,9 +92,11 @@ impl Core {
         self.balance.forgetting.add_here(gone, false);
     }
 
-    /// Lets every container on the ingress network answer by the node that led
-    /// its client in. What fails is logged: the next look tries again.
-    /// `is_look`: also where nothing was changed from here.
+    /// Installs return routes in every container on the ingress network, so that replies go through
+    /// the ingress node. Failures are logged and retried on the next scan.
+    ///
+    /// `is_look` marks the periodic scan, which also rechecks containers whose configuration has
+    /// not changed.
     pub(super) fn reconcile_returns(&mut self, is_look: bool) {
         let Some(ingress) = self.ingress() else {
             return;
@@ -138,16 +139,16 @@ impl Core {
     }
 }
 
-/// A container's own namespace and its place on the network.
+/// Returns a container's own namespace and its endpoint on the network.
 fn on_network(sandbox: &Sandbox, network: &NetworkId) -> Option<(PathBuf, EndpointSettings)> {
-    // Without an id the namespace is another container's.
+    // An empty ID means that the namespace belongs to another container.
     let netns = sandbox.netns.clone().filter(|_| !sandbox.id.is_empty())?;
     let mut endpoints = sandbox.endpoints.values();
     let endpoint = endpoints.find(|endpoint| endpoint.network_id == network.0)?;
     (exists(&netns) && !addresses(endpoint).is_empty()).then(|| (netns, endpoint.clone()))
 }
 
-/// The addresses at which a container's ways out start.
+/// Returns the source addresses of a container's default routes.
 fn way_out(sandbox: &Sandbox, mode: &str) -> Vec<IpAddr> {
     let ordered = in_order(&sandbox.endpoints, mode);
     let first_of = |is_v4: bool| {
@@ -165,10 +166,10 @@ fn way_out(sandbox: &Sandbox, mode: &str) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Makes a namespace answer by these ways and no others, and at these ports.
+/// Reconciles a namespace's return routes with `ways`, and its allowed ports with `open`.
 fn lead_back(place: &Place<'_>, ways: &BTreeSet<Way>, open: &OpenPorts) -> Result<()> {
     let own: Vec<IpAddr> = place.own.iter().map(|prefix| prefix.address).collect();
-    // A family that the container lacks has no way.
+    // Skip routes for an IP family that the container does not have.
     let has = |is_v4: bool| own.iter().any(|address| address.is_ipv4() == is_v4);
     let ways: BTreeSet<Way> = ways
         .iter()
@@ -183,12 +184,12 @@ fn lead_back(place: &Place<'_>, ways: &BTreeSet<Way>, open: &OpenPorts) -> Resul
         let Some(link) = found.links.iter().find(|link| Some(link.index) == index) else {
             return Ok(());
         };
-        // Clients come from everywhere, and a container on internal networks
-        // knows no way to them. The larger of the two counts.
+        // Clients can have any address, and a container on internal networks has no route to them.
+        // The kernel uses the larger of the two `rp_filter` values.
         for name in ["all", &link.name] {
             let _ = sysctl::set(&format!("net/ipv4/conf/{name}/rp_filter"), "0");
         }
-        // Without any way, no answer would come as far as its mark.
+        // Without a default route, a reply fails before it can be marked.
         let closed = own.iter().filter(|own| is_closed(**own, &place.out));
         let begin = closed.filter_map(|own| {
             let mut ways = ways.iter();

@@ -1,16 +1,17 @@
-//! Networks that take their settings from a config-only one.
+//! Networks that take their settings from a config-only network.
 //!
-//! A config-only network is no network: it holds what differs from node to
-//! node (the link, the addresses) for those that name it. Invariant: a network
-//! of the swarm that names one has here what this node's says, and nothing
-//! where there is none.
+//! A config-only network cannot be joined. It holds node-specific settings, such as the parent
+//! interface and subnets, for the networks that refer to it.
+//!
+//! Invariant: a swarm network that refers to one uses the settings of this node's config-only
+//! network, and has none if that does not exist.
 
 use super::catalog::Catalog;
 use crate::error::{Error, Result};
 use skep_control::model::{Network as NetworkRecord, NetworkSpec};
 use skep_control::request::check_ipam;
 
-/// What a config-only network may have.
+/// Validates the spec of a config-only network.
 pub(super) fn check_template(spec: &mut NetworkSpec) -> Result<()> {
     if spec.settings_of().is_some() {
         return Err(Error::forbidden(
@@ -28,7 +29,7 @@ pub(super) fn check_template(spec: &mut NetworkSpec) -> Result<()> {
 }
 
 impl Catalog {
-    /// Gives a new network the settings of the one that it names.
+    /// Copies the settings of the referenced config-only network into a new network's spec.
     pub(super) fn inherit(&self, spec: &mut NetworkSpec) -> Result<()> {
         let Some(from) = spec.settings_of() else {
             return Ok(());
@@ -51,7 +52,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The swarm's networks have what this node's config-only ones say now.
+    /// Reapplies this node's current config-only networks to the swarm networks.
     pub(super) fn inherit_again(&mut self) {
         let mut cluster = std::mem::take(&mut self.cluster);
         for record in cluster.values_mut() {
@@ -73,7 +74,7 @@ impl Catalog {
             })
     }
 
-    /// A network that a container can be on.
+    /// Finds a network and checks that containers can join it.
     pub(super) fn joinable(&self, wanted: &str) -> Result<&NetworkRecord> {
         let record = self.find(wanted)?;
         if record.spec.config_only {

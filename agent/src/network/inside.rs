@@ -1,4 +1,4 @@
-//! What is done inside a container's namespace, each by a thread of its own.
+//! Operations inside a container's network namespace. Each runs on its own thread.
 
 use super::dns::Sockets;
 use super::endpoint::{addresses, gateways};
@@ -13,11 +13,10 @@ use skep_control::model::EndpointSettings;
 use std::net::IpAddr;
 use std::path::Path;
 
-/// Interfaces of one container at most: more than anybody has networks.
+/// The limit on interfaces per container, far above any realistic number of networks.
 const INTERFACES_MAX: usize = 256;
 
-/// A new namespace: loopback is up, and interfaces to come have no IPv6 of
-/// their own making.
+/// Prepares a new namespace: brings up loopback and disables IPv6 by default on new interfaces.
 pub(super) fn prepare(netns: &Path) -> Result<()> {
     within(netns, || {
         // A kernel without IPv6 has no such file.
@@ -26,7 +25,7 @@ pub(super) fn prepare(netns: &Path) -> Result<()> {
     })
 }
 
-/// The name that an endpoint asks for, else the first free `ethN`.
+/// Returns the interface name that the endpoint requests, or else the first free `ethN`.
 pub(super) fn next_interface(netns: &Path, endpoint: &EndpointSettings) -> Result<String> {
     if let Some(name) = endpoint_options::name(endpoint)? {
         return Ok(name.to_owned());
@@ -40,9 +39,11 @@ pub(super) fn next_interface(netns: &Path, endpoint: &EndpointSettings) -> Resul
         })
 }
 
-/// Addresses and state of an interface that was just put there. `subnets` are
-/// those of its wire: to the others no gateway leads where a network is
-/// internal, and a wrong one where another network leads out.
+/// Assigns addresses to a new interface and brings it up.
+///
+/// Adds on-link routes for the network's other `subnets`. Without them, an internal network would
+/// have no gateway to reach those, and traffic would take the wrong gateway if another network has
+/// the default route.
 pub(super) fn configure(
     netns: &Path,
     name: &str,
@@ -81,15 +82,15 @@ pub(super) fn configure(
     })
 }
 
-/// Whether who has these addresses has one of the block's family, and none of
-/// the block.
+/// Returns whether `own` has an address of the block's IP family, and that address is outside the
+/// block.
 fn is_other(block: Prefix, own: &[Prefix]) -> bool {
     let is_v4 = block.address.is_ipv4();
     let own = own.iter().find(|own| own.address.is_ipv4() == is_v4);
     own.is_some_and(|own| !block.contains(own.address))
 }
 
-/// The largest packet, of the interface that has an endpoint's addresses.
+/// Sets the MTU of the interface that has the endpoint's addresses.
 pub(super) fn set_mtu(netns: &Path, endpoint: &EndpointSettings, mtu: u32) -> Result<()> {
     within(netns, || {
         let mut links = Links::open()?;
@@ -103,8 +104,7 @@ pub(super) fn set_mtu(netns: &Path, endpoint: &EndpointSettings, mtu: u32) -> Re
     })
 }
 
-/// The default routes, by the first endpoint that has a gateway of each
-/// family.
+/// Sets the default route of each IP family through the first endpoint that has a gateway for it.
 pub(super) fn lead_out(netns: &Path, in_order: &[&EndpointSettings]) -> Result<()> {
     let first_of = |v4: bool| {
         in_order.iter().find_map(|endpoint| {
@@ -150,7 +150,7 @@ fn link_with(found: &Found, own: Prefix) -> Option<String> {
     Some(link.name.clone())
 }
 
-/// Sockets at 127.0.0.11.
+/// Opens the resolver's sockets at 127.0.0.11.
 pub(super) fn open_resolver(netns: &Path, container: &str) -> Result<Sockets> {
     within(netns, || Sockets::open(container))
 }

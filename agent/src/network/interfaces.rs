@@ -1,5 +1,4 @@
-//! Ports published at an interface by its name: they are where its addresses
-//! are now, and go with them.
+//! Ports published on an interface by name. The bindings follow the interface's current addresses.
 
 use super::core::Core;
 use super::links::Found;
@@ -10,13 +9,13 @@ use skep_control::model::{PortBinding, interface};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The addresses of this node by interface, but those that mean nothing without
-/// one.
+/// This node's addresses by interface, excluding IPv6 link-local addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Interfaces(BTreeMap<String, BTreeSet<IpAddr>>);
 
 impl Interfaces {
-    /// Links that are skep's own are no places to publish at.
+    /// Collects the addresses of all interfaces except skep's own, on which ports cannot be
+    /// published.
     pub(super) fn of(found: &Found) -> Self {
         let mut interfaces = Self::default();
         for link in found.links.iter().filter(|link| link.owner().is_none()) {
@@ -34,7 +33,8 @@ impl Interfaces {
 }
 
 impl Core {
-    /// Where services' ports are to be on this node now.
+    /// Returns the service ports to publish on this node, with interface names expanded to their
+    /// current addresses.
     pub(super) fn wanted_ports(&self) -> Vec<ServicePort> {
         let mut wanted = Vec::new();
         for port in &self.services.ports {
@@ -53,7 +53,7 @@ impl Core {
         wanted
     }
 
-    /// Why a service's port is nowhere on this node.
+    /// Returns a warning for each service port whose interface has no address on this node.
     pub(super) fn without_interface(&self) -> BTreeSet<String> {
         let ports = self.services.ports.iter();
         let ports = ports.filter(|port| !port.interface.is_empty());
@@ -70,8 +70,7 @@ impl Core {
         lost.collect()
     }
 
-    /// Has ports follow the addresses of the interfaces that they are published
-    /// at.
+    /// Moves published ports when the addresses of their interfaces change.
     pub(super) fn follow_interfaces(&mut self, found: &Found) {
         let interfaces = Interfaces::of(found);
         if interfaces == self.interfaces {
@@ -127,9 +126,8 @@ impl Core {
     }
 }
 
-/// The bindings of those of a container's ports that are published at an
-/// interface, and under a number that somebody chose; also at certain addresses
-/// besides, where they stay.
+/// Returns the current bindings of the container ports that are published on a named interface with
+/// an explicit host port. Their other bindings, to explicit addresses, are included unchanged.
 fn moved(
     wished: &BTreeMap<String, Vec<PortBinding>>,
     interfaces: &Interfaces,
@@ -158,7 +156,7 @@ fn moved(
         .collect()
 }
 
-/// The one address that a binding names.
+/// Returns the binding's host address if it is an explicit IP address.
 fn certain(binding: &PortBinding) -> Option<IpAddr> {
     binding.host_ip.trim_matches(['[', ']']).parse().ok()
 }
@@ -185,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_are_where_the_interface_is() {
+    fn bindings_follow_the_interface_addresses() {
         let interfaces = Interfaces::of(&found(&["192.0.2.1/24", "fe80::1/64", "fd00::1/64"]));
         assert_eq!(interfaces.addresses("br-1").count(), 0, "skep's own");
         let binding = |host: &str, port: &str| PortBinding {

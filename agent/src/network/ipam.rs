@@ -1,17 +1,18 @@
-//! Addresses of one subnet: given, kept, given back. Pure.
+//! Allocates and releases the addresses of one subnet. No I/O.
 //!
-//! Invariant: an address is never given twice while it is held, and the one
-//! given back last is the last to be given again, so that a peer's stale
-//! cache does not meet a stranger. Nothing is written down: the containers'
-//! records say which addresses are held.
+//! Invariant: an allocated address is never allocated twice. Allocation is round-robin, which
+//! delays the reuse of a released address, so that a peer's stale cache does not point to an
+//! unrelated container.
+//!
+//! Nothing is persisted here. The container records show which addresses are in use.
 
 use super::nft::Prefix;
 use crate::error::{Error, Result};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Addresses looked at in search of a free one: more than any bridge carries
-/// ports (1024), so that a full range is told after a bounded walk.
+/// The maximum number of candidates tried per allocation, which bounds the search in a full range.
+/// It is well above a bridge's limit of 1024 ports.
 const WALK_MAX: u128 = 1 << 17;
 
 pub(super) fn number(address: IpAddr) -> u128 {
@@ -29,7 +30,7 @@ fn address(number: u128, like: IpAddr) -> IpAddr {
 }
 
 impl Prefix {
-    /// `10.0.0.0/24`; host bits are kept as they are.
+    /// Parses CIDR notation such as `10.0.0.0/24`. Keeps the host bits.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (address, length) = text.split_once('/')?;
         let address: IpAddr = address.parse().ok()?;
@@ -37,7 +38,7 @@ impl Prefix {
         (length <= bits(address)).then_some(Self { address, length })
     }
 
-    /// The block itself, host bits zero.
+    /// Returns the prefix with its host bits cleared.
     pub(super) fn block(self) -> Self {
         Self {
             address: address(number(self.address) & !self.host_mask(), self.address),
@@ -71,7 +72,7 @@ impl Prefix {
             && other.first() <= self.last()
     }
 
-    /// The address that far from the block's first.
+    /// Returns the address at `offset` from the start of the block.
     pub(super) fn at(self, offset: u128) -> IpAddr {
         address(self.first() + offset, self.address)
     }
@@ -91,17 +92,18 @@ fn bits(address: IpAddr) -> u8 {
 #[derive(Clone, Debug)]
 pub(super) struct Pool {
     subnet: Prefix,
-    /// Where addresses nobody asked for by number come from.
+    /// The range for dynamically allocated addresses.
     range: Prefix,
     held: BTreeSet<u128>,
-    /// Fixed addresses of containers, running or not: given only on request.
+    /// Static addresses of containers, running or not. They are allocated only on explicit request.
     reserved: BTreeSet<u128>,
-    /// The address after the one given last.
+    /// The address after the most recently allocated one.
     next: u128,
 }
 
 impl Pool {
-    /// `taken`: the gateway and the auxiliary addresses, never given.
+    /// Creates a pool. `taken` holds the gateway and auxiliary addresses, which are never
+    /// allocated.
     pub(super) fn new(subnet: Prefix, range: Option<Prefix>, taken: &[IpAddr]) -> Self {
         let subnet = subnet.block();
         let range = range.map_or(subnet, Prefix::block);
@@ -123,10 +125,10 @@ impl Pool {
         self.reserved = inside.copied().map(number).collect();
     }
 
-    /// The next free address.
+    /// Allocates the next free address.
     pub(super) fn take(&mut self) -> Result<IpAddr> {
-        // A subnet's first address names it and, in IPv4, its last one is the
-        // broadcast; a block of two or one has neither.
+        // Skip the network address and, in IPv4, the broadcast address. A block of one or two
+        // addresses has neither.
         let tiny = bits(self.subnet.address) - self.subnet.length <= 1;
         let mut low = self.range.first();
         let mut high = self.range.last();
@@ -161,7 +163,7 @@ impl Pool {
         ))
     }
 
-    /// This very address, as the user asked.
+    /// Allocates the specific address that the user requested.
     pub(super) fn claim(&mut self, wanted: IpAddr) -> Result<()> {
         if !self.subnet.contains(wanted) {
             return Err(Error::invalid(format!(
@@ -175,7 +177,7 @@ impl Pool {
         }
     }
 
-    /// A container that lives holds it: after an agent's restart.
+    /// Marks a running container's address as allocated, for example after an agent restart.
     pub(super) fn hold(&mut self, held: IpAddr) {
         if self.subnet.contains(held) && self.held.insert(number(held)) {
             self.next = self.next.max(number(held) + 1);
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_given_back_comes_last() {
+    fn released_addresses_are_reused_round_robin() {
         let mut pool = Pool::new(prefix("10.0.0.0/29"), None, &[ip("10.0.0.1")]);
         let all: Vec<_> = (0..5).map(|_| pool.take().unwrap().to_string()).collect();
         assert_eq!(
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_bounds_what_is_chosen_but_not_what_is_asked_for() {
+    fn range_limits_dynamic_but_not_static_addresses() {
         let mut pool = Pool::new(prefix("10.0.0.0/24"), Some(prefix("10.0.0.128/30")), &[]);
         assert_eq!(pool.take().unwrap(), ip("10.0.0.128"));
         assert!(pool.claim(ip("10.0.0.7")).is_ok());
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_restart_held_addresses_are_not_given() {
+    fn held_addresses_are_not_allocated_after_a_restart() {
         let mut pool = Pool::new(prefix("10.0.0.0/24"), None, &[ip("10.0.0.1")]);
         pool.hold(ip("10.0.0.2"));
         pool.hold(ip("10.0.0.9"));
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_compare_by_their_ends() {
+    fn prefixes_parse_and_detect_overlap() {
         assert!(prefix("10.0.0.0/8").overlaps(prefix("10.9.0.0/16")));
         assert!(!prefix("10.0.0.0/16").overlaps(prefix("10.1.0.0/16")));
         assert!(!prefix("::/0").overlaps(prefix("0.0.0.0/0")));

@@ -1,4 +1,4 @@
-//! Running containers that join and leave networks.
+//! Connects running containers to networks and disconnects them.
 
 use super::attach::{Attach, Sandbox};
 use super::conntrack::{self, Flows};
@@ -60,7 +60,8 @@ impl Core {
         changed
     }
 
-    /// A container with a namespace of its own.
+    /// Returns a running container's network state. Fails unless it has its own namespace and may
+    /// join networks.
     fn joined(&self, container: &str) -> Result<(Attach, Sandbox)> {
         let attached = self
             .containers
@@ -79,7 +80,7 @@ impl Core {
         Ok((attached.wish.clone(), attached.sandbox.clone()))
     }
 
-    /// Gives a running container other endpoints.
+    /// Applies a changed set of endpoints to a running container.
     fn change(&mut self, container: &str, mut sandbox: Sandbox) -> Result<Sandbox> {
         let Some(attached) = self.containers.get_mut(container) else {
             return Ok(sandbox);
@@ -95,7 +96,7 @@ impl Core {
         }
         self.refresh_names();
         self.apply_firewall()?;
-        // Its way out may be another.
+        // The container's default route may have changed.
         self.returning.remove(container);
         self.reconcile_returns(false);
         self.apply_balance()?;

@@ -1,9 +1,8 @@
-//! Containers beside the node, on its links, as the node's core keeps them
-//! there.
+//! Reconciles containers' macvlan interfaces and their parent links.
 //!
-//! Level, not edge, as everywhere: links and interfaces that lack are made,
-//! those of nobody go. Invariant: what fails for one network or container is
-//! told, and keeps no other from its work.
+//! Level-triggered: missing links and interfaces are created, and unused ones are removed.
+//!
+//! Invariant: a failure for one network or container is reported and does not affect the others.
 
 use super::attach::Sandbox;
 use super::core::Core;
@@ -21,21 +20,22 @@ use std::path::Path;
 
 #[derive(Default)]
 pub(super) struct Lans {
-    /// Container → a socket in its namespace: whether its interfaces are there
-    /// is asked without another thread.
+    /// A netlink socket in each container's namespace, so that checking its interfaces needs no
+    /// extra thread.
     inside: BTreeMap<String, Links>,
-    /// Network or container → what it has not, and why.
+    /// The last setup error of each network or container.
     failed: BTreeMap<String, Error>,
 }
 
-/// An interface that a container is to have on a link of the node's.
+/// A macvlan interface that a container should have.
 struct Wanted {
     endpoint: EndpointSettings,
     parent: Parent,
 }
 
 impl Lans {
-    /// The socket in a container that ends, by which its interfaces go.
+    /// Removes an exiting container's state. Returns its netlink socket, for deleting its
+    /// interfaces.
     pub(super) fn leave(&mut self, container: &str) -> Option<Links> {
         self.failed.remove(container);
         self.inside.remove(container)
@@ -50,8 +50,8 @@ impl Lans {
     }
 }
 
-/// Takes the interfaces of a container that ends away: the next one may want
-/// their addresses before the kernel has cleared its namespace.
+/// Deletes an exiting container's macvlan interfaces. The next container may need their addresses
+/// before the kernel has destroyed the namespace.
 pub(super) fn see_off(mut inside: Links) -> Result<()> {
     let found = inside.found()?;
     let own = found.links.iter().filter(|link| link.owner().is_some());
@@ -64,11 +64,10 @@ pub(super) fn see_off(mut inside: Links) -> Result<()> {
 }
 
 impl Core {
-    /// Makes all links what they are to be, for the sake of one network or
-    /// container.
+    /// Reconciles all links on behalf of the network or container `of`.
     ///
     /// # Errors
-    /// What keeps that one from its link.
+    /// Fails if reconciliation fails, or if the macvlan setup of `of` failed.
     pub(super) fn place(&mut self, of: &str) -> Result<()> {
         self.reconcile_links()?;
         self.lans.failed.get(of).cloned().map_or(Ok(()), Err)
@@ -112,7 +111,7 @@ impl Core {
         self.lans.failed = failed;
     }
 
-    /// Container → what it is to have.
+    /// Returns the desired macvlan interfaces by container.
     fn wanted_beside(&self) -> BTreeMap<String, Vec<Wanted>> {
         let mut wanted: BTreeMap<String, Vec<Wanted>> = BTreeMap::new();
         for (container, attached) in &self.containers {
@@ -131,8 +130,8 @@ impl Core {
         parent(self.catalog.get(&endpoint.network_id)?)
     }
 
-    /// Every network of this node has its link, the swarm's while they are
-    /// used here.
+    /// Returns the parent links of all local networks, and of the swarm networks in use on this
+    /// node.
     fn parents(&self, wanted: &BTreeMap<String, Vec<Wanted>>) -> Vec<Parent> {
         let is_used = |id: &str| {
             let mut used = wanted.values().flatten();
@@ -144,8 +143,7 @@ impl Core {
             .collect()
     }
 
-    /// Gives a container the interfaces that it is to have on the node's links,
-    /// and no others.
+    /// Creates a container's missing macvlan interfaces and removes any surplus ones.
     fn stand(&mut self, container: &str, wanted: &[Wanted]) -> Result<()> {
         let attached = self.containers.get(container);
         let Some(netns) = attached.and_then(|attached| attached.sandbox.netns.clone()) else {
@@ -197,7 +195,8 @@ impl Core {
         inside::configure(netns, &name, endpoint, &[])
     }
 
-    /// What is wished of a place on a network, with what its link decides.
+    /// Returns the endpoint settings, with the parent link's MAC address if the network's mode
+    /// requires it.
     pub(super) fn with_mac_of_link<'a>(
         &mut self,
         record: &NetworkRecord,
@@ -214,8 +213,8 @@ impl Core {
         Ok(Cow::Owned(wish))
     }
 
-    /// A container's places that this node can lead anybody to: beside the
-    /// node it answers for itself, and ports are published nowhere.
+    /// Returns the sandbox without its macvlan endpoints. Those are reached directly from the LAN,
+    /// so ports are not published to them.
     pub(super) fn led_to<'a>(&self, sandbox: &'a Sandbox) -> Cow<'a, Sandbox> {
         let is_beside = |endpoint: &EndpointSettings| self.parent_of(endpoint).is_some();
         if !sandbox.endpoints.values().any(is_beside) {

@@ -1,10 +1,10 @@
-//! Containers that have ended and whose things in the kernel are on their way
-//! out.
+//! Tears down the kernel network state of exited containers in the background.
 //!
-//! Taking a link down makes the kernel wait for all its readers, some tens of
-//! milliseconds during which nothing else could be attached; so it is done
-//! aside. Invariant: an address is given back only when the link that had it
-//! is gone, and nobody else touches what is leaving.
+//! Deleting a link makes the kernel wait for an RCU grace period. That takes tens of milliseconds,
+//! during which no other container could be attached.
+//!
+//! Invariants: an address is released only after its link has been deleted, and no other code
+//! touches links that are being torn down.
 
 use super::conntrack::{self, Flows};
 use super::endpoint;
@@ -17,13 +17,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-/// Containers that leave at a time; the next one waits for the oldest. The
-/// kernel lets one of them change its links at a time anyway.
+/// The limit on concurrent teardowns. The next one waits for the oldest. The kernel serializes link
+/// changes anyway.
 const LEAVING_MAX: usize = 16;
-/// Stack of the thread that sees one off, bytes.
+/// The stack size of a teardown thread.
 const THREAD_STACK_BYTES: usize = 128 << 10;
 
-/// Those on their way, the oldest first.
+/// The teardowns in progress, oldest first.
 #[derive(Default)]
 pub(super) struct Leaving(Vec<One>);
 
@@ -31,14 +31,14 @@ struct One {
     container: String,
     veths: Vec<String>,
     endpoints: Vec<EndpointSettings>,
-    /// `None`: there was no thread to be had, and it is done already.
+    /// `None` if no thread could be spawned and the teardown has already run inline.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Leaving {
-    /// Sees a container off: flows, links (`beside`: those in it that stand on
-    /// the node's) and, from `folder`, its namespace.
-    /// Gives the endpoints of those that had to be waited for.
+    /// Starts tearing down a container's conntrack entries, veths, macvlan interfaces (through
+    /// `beside`) and namespace (if `folder` is given). Returns the endpoints of earlier teardowns
+    /// that have finished.
     pub(super) fn begin(
         &mut self,
         container: &str,
@@ -70,7 +70,7 @@ impl Leaving {
             .stack_size(THREAD_STACK_BYTES)
             .spawn(move || take_up(&there));
         if thread.is_err() {
-            // The system gives none: better late than not at all.
+            // No thread is available, so run the teardown inline.
             take_up(&work);
         }
         self.0.push(One {
@@ -82,8 +82,8 @@ impl Leaving {
         gone
     }
 
-    /// Takes out those that are gone, waiting for those that `wait` names, and
-    /// gives their endpoints, whose addresses are free now.
+    /// Collects finished teardowns, waiting for those that `wait` selects. Returns their endpoints,
+    /// whose addresses are now free.
     #[must_use]
     pub(super) fn reap(&mut self, wait: impl Fn(&str) -> bool) -> Vec<EndpointSettings> {
         let mut free = Vec::new();
@@ -106,8 +106,7 @@ impl Leaving {
         free
     }
 
-    /// Containers on their way out that have any of these addresses on a
-    /// network.
+    /// Returns the containers being torn down that hold any of these addresses on the network.
     pub(super) fn holders(&self, network: &str, addresses: &[IpAddr]) -> BTreeSet<String> {
         let has = |endpoint: &EndpointSettings| {
             let held = endpoint::addresses(endpoint);
@@ -122,7 +121,7 @@ impl Leaving {
         self.0.is_empty()
     }
 
-    /// Whether a link is on its way out.
+    /// Returns whether the link is being torn down.
     pub(super) fn has_link(&self, link: &str) -> bool {
         self.0
             .iter()
@@ -130,7 +129,7 @@ impl Leaving {
     }
 }
 
-/// Does it, unless it is done.
+/// Runs the work unless it has already run.
 fn take_up(work: &Mutex<Option<impl FnOnce()>>) {
     let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(work) = work {
@@ -151,7 +150,7 @@ fn see_off(
         .collect();
     let removed = Links::open().and_then(|mut links| links.apply(&removals));
     let forgotten = conntrack::forget(Flows::Of(addresses, None));
-    // Whatever fails, the rest must go on.
+    // Run every step even if an earlier one failed.
     let beside = beside.map_or(Ok(()), lans::see_off);
     for (what, done) in [
         ("links", removed),

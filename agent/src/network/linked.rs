@@ -1,16 +1,16 @@
-//! Docker's links: the default bridge has no names, so those of others stand in
-//! the hosts file of the container that is linked to them.
+//! Docker's legacy `--link`. The default bridge has no DNS, so linked containers are listed in the
+//! linking container's hosts file.
 
 use super::attach::{Attach, Sandbox};
 use super::core::Core;
 use super::endpoint;
 
-/// The network that has links in place of names.
+/// The network that uses links instead of DNS.
 const DEFAULT: &str = "bridge";
 
 impl Core {
-    /// Whom a container is linked to, in `--add-host`'s form. Who does not run is
-    /// nowhere.
+    /// Returns the containers that this one links to, in `--add-host` format. Skips those that are
+    /// not running.
     pub(super) fn linked(&self, wish: &Attach) -> Vec<String> {
         let mut lines = Vec::new();
         for (id, alias) in wish.links.iter().filter_map(|link| link.split_once(':')) {
@@ -33,8 +33,8 @@ impl Core {
         lines
     }
 
-    /// Looks again where those are that a container is linked to; its whole state,
-    /// if they moved.
+    /// Regenerates a container's hosts file from the current addresses of its links. Returns the
+    /// updated sandbox if the file changed.
     pub(super) fn follow_links(&mut self, container: &str, links: Vec<String>) -> Option<Sandbox> {
         let attached = self.containers.get_mut(container)?;
         attached.wish.links = links;
