@@ -17,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The value of `--config`.
 static CONFIG_FLAG: OnceLock<PathBuf> = OnceLock::new();
 
-/// Takes note of `--config`, for the rest of the process.
+/// Records `--config` for the rest of the process.
 pub(super) fn use_config_flag(top: &Flags) {
     if let Some(directory) = top.get("config").filter(|of| !of.is_empty()) {
         let _ = CONFIG_FLAG.set(directory.into());
@@ -39,8 +39,8 @@ pub(super) fn config_directory() -> PathBuf {
         .unwrap_or_else(in_home)
 }
 
-/// The context that `docker context use` chose. As in Docker, a file that cannot be
-/// read chooses none, with a warning.
+/// Returns the context selected by `docker context use`. As in Docker, an unreadable file yields a
+/// warning and no context.
 pub(super) fn current() -> Option<String> {
     let path = Some(config_directory().join("config.json")).filter(|path| path.exists())?;
     let config = read(&path).inspect_err(|e| super::exit::warn(&format!("WARNING: {}", e.message)));

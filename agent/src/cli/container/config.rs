@@ -1,4 +1,4 @@
-//! The flags of `run` and `create`, and the API's create document made of them.
+//! The flags of `run` and `create`, and their conversion to the API's create request.
 
 use serde_json::{Map, Value, json};
 
@@ -113,8 +113,7 @@ c cpu-shares int CPU weight against others
 . log-driver string Where output goes
 . log-opt list Option of it";
 
-/// The create document; an error is what Docker's client says before it asks
-/// the daemon anything.
+/// Builds the create request. Errors match the client-side errors of Docker's CLI.
 pub(super) fn document(flags: &Flags, image: &str, command: &[String]) -> Result<Value, String> {
     let host = host_config(flags)?;
     let (mode, endpoints) = networks::endpoints(flags)?;
@@ -173,7 +172,7 @@ fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Value, Strin
     Ok(config)
 }
 
-/// Namespaces a flag may name.
+/// Validates the namespace mode flags.
 fn check_modes(flags: &Flags) -> Result<(), String> {
     let of = |flag: &str, names: &[&str], container: bool, what: &str| {
         let value = flags.str(flag);
@@ -195,7 +194,8 @@ fn check_modes(flags: &Flags) -> Result<(), String> {
     of("cgroupns", &["host", "private"], false, "CGROUP")
 }
 
-/// Settings that rule each other out: swappiness, restart policy, storage.
+/// Validates and returns the swappiness, restart policy and storage options. Rejects conflicting
+/// flags.
 fn checked(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), String> {
     let swappiness = flags.int("memory-swappiness").unwrap_or(-1);
     if !(-1..=100).contains(&swappiness) {
@@ -285,7 +285,7 @@ fn host_config(flags: &Flags) -> Result<Value, String> {
     Ok(host)
 }
 
-/// A list, or null as Docker's client sends for none.
+/// Returns a flag's values, or null if there are none, as Docker's client does.
 fn list(flags: &Flags, name: &str) -> Value {
     match flags.list(name) {
         [] => Value::Null,
@@ -304,7 +304,7 @@ fn all(
     }
 }
 
-/// Limits and devices, as `create` and `update` send them.
+/// Adds the resource limits and devices to `HostConfig`.
 fn add_resources(host: &mut Value, flags: &Flags) -> Result<(), String> {
     for (name, value) in limits(flags) {
         host[name] = value;
@@ -346,7 +346,7 @@ fn add_resources(host: &mut Value, flags: &Flags) -> Result<(), String> {
     Ok(())
 }
 
-/// The limits that may be changed later too.
+/// Returns the limits that `update` can also change.
 pub(super) fn limits(flags: &Flags) -> Vec<(&'static str, Value)> {
     let number = |flag: &str| flags.int(flag).unwrap_or(0).into();
     let bytes = |flag: &str| flags.bytes(flag).unwrap_or(0).into();
@@ -370,7 +370,7 @@ pub(super) fn limits(flags: &Flags) -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Published ports by container port, and every port exposed.
+/// Returns the port bindings by container port, and all exposed ports.
 fn port_maps(flags: &Flags) -> Result<(Value, Value), String> {
     let (mut bindings, mut exposed) = (json!({}), json!({}));
     for word in flags.list("publish") {
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_becomes_a_document() {
+    fn builds_a_create_request_from_a_command_line() {
         let d = made("-it --name x -p 8080:80 -p 127.0.0.1:53:53/udp -v v:/v -v /anon -e A=1 --cpus 0.5 -m 64m --network n --network-alias a img sh -c x").unwrap();
         assert_eq!(d["Image"], "img");
         assert_eq!(d["Cmd"], json!(["sh", "-c", "x"]));

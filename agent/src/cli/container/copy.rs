@@ -1,7 +1,7 @@
-//! `cp`: files between a container and here, or a tar stream.
+//! `cp`: copies files between a container and the local filesystem or a tar stream.
 //!
-//! What comes out of a container is read as hostile: no entry is written
-//! outside the place it was asked for, whatever its name or links say.
+//! Invariant: archives from a container are untrusted. No entry is written outside the destination,
+//! whatever its name or link target.
 
 use std::fs;
 use std::io::{self, Read};
@@ -23,18 +23,18 @@ a archive bool Keep user and group ids
 L follow-link bool Copy what a link at SRC_PATH points to
 q quiet bool Say nothing";
 
-/// Go's mode bits, as the archive's header has them.
+/// Go's `FileMode` bits, as used in the path stat header.
 const GO_MODE_DIR: i64 = 1 << 31;
 const GO_MODE_SYMLINK: i64 = 1 << 27;
 
-/// What the daemon says of a path in a container.
+/// The daemon's metadata for a path in a container.
 struct Stat {
     is_dir: bool,
     is_link: bool,
     link_target: String,
 }
 
-/// `CONTAINER:PATH`; a name with a slash or dot before the colon is a path here.
+/// Splits `CONTAINER:PATH`. An operand that starts with a slash or a dot is a local path.
 fn split(operand: &str) -> (Option<&str>, &str) {
     if operand.starts_with('/') || operand.starts_with('.') {
         return (None, operand);
@@ -84,7 +84,7 @@ fn archive(container: &str, path: &str) -> String {
     container_path(container, &Query::new().with("path", path).on("/archive"))
 }
 
-/// Reads the daemon's header about a path.
+/// Parses the daemon's path stat header.
 fn parse_stat(header: &str) -> Option<Stat> {
     let bytes = base64::engine::general_purpose::STANDARD
         .decode(header)
@@ -105,7 +105,7 @@ fn stat(inv: &Invocation, container: &str, path: &str) -> Answer<Option<Stat>> {
     Ok(parse_stat(response.header("x-docker-container-path-stat")))
 }
 
-/// The last name of a path; none for `/`, `.` and the like.
+/// Returns the last path component, or `None` for `/`, `.` and `..`.
 fn base_name(path: &str) -> Option<&str> {
     path.trim_end_matches('/')
         .rsplit('/')
@@ -113,12 +113,12 @@ fn base_name(path: &str) -> Option<&str> {
         .filter(|name| !matches!(*name, "" | "." | ".."))
 }
 
-/// Whether a path asks for what a folder holds, not the folder.
+/// Returns whether a path refers to a directory's contents rather than the directory itself.
 fn wants_contents(path: &str) -> bool {
     path == "." || path.ends_with("/.")
 }
 
-/// Counts what is read.
+/// A reader that counts bytes.
 struct Counted<R> {
     from: R,
     bytes: u64,
@@ -170,12 +170,12 @@ fn from_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Ou
     Ok(Some(tar.bytes))
 }
 
-/// Where an archive's first name goes.
+/// The local destination of an archive.
 #[derive(Debug, PartialEq, Eq)]
 struct Place {
-    /// The folder that all is written in.
+    /// The directory that all entries are written under.
     root: PathBuf,
-    /// What takes the place of each entry's first name; empty for nothing.
+    /// Replaces the first component of each entry's path. If empty, that component is dropped.
     name: PathBuf,
 }
 
@@ -216,10 +216,10 @@ impl Place {
         Ok(Self { root: parent, name })
     }
 
-    /// An entry's name under this place; none when it would leave it.
+    /// Returns an entry's path relative to `root`, or `None` if it would escape.
     fn rebase(&self, entry: &Path) -> Option<PathBuf> {
         let mut names = entry.components();
-        // The first name is that of what was asked for; `.` for contents.
+        // The first component is the source's name, or `.` when copying contents.
         names.next();
         let mut whole = self.name.clone();
         for component in names {
@@ -232,7 +232,7 @@ impl Place {
     }
 }
 
-/// Writes an archive under a place.
+/// Extracts an archive into the destination.
 fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
     let mut archive = tar::Archive::new(tar);
     archive.set_overwrite(true);
@@ -249,13 +249,13 @@ fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
             .rebase(&name)
             .ok_or_else(|| refused("it would leave the destination"))?;
         if below.as_os_str().is_empty() {
-            // The destination itself, which is there.
+            // This entry is the destination itself, which already exists.
             continue;
         }
         let target = root.join(&below);
         if let Some(parent) = target.parent() {
-            // A link made by an earlier entry may lead out, and no folder is to
-            // be made there either.
+            // A symlink from an earlier entry may point outside the destination. Check before
+            // creating any directory.
             let there = parent.ancestors().find(|folder| folder.exists());
             if !there.unwrap_or(&root).canonicalize()?.starts_with(&root) {
                 return Err(refused("it would leave the destination through a link"));
@@ -381,7 +381,7 @@ fn put(inv: &Invocation, container: &str, folder: &str, tar: Box<dyn Read + Send
     Ok(())
 }
 
-/// Writes a file or folder as an archive under another name; how many bytes.
+/// Writes a file or directory as a tar archive under `name`. Returns the bytes written.
 fn pack(
     to: impl io::Write,
     source: &Path,
@@ -422,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operands_name_containers_or_files() {
+    fn parses_container_and_local_path_operands() {
         assert_eq!(split("c:/a"), (Some("c"), "/a"));
         assert_eq!(split("./c:/a"), (None, "./c:/a"));
         assert_eq!(split("-"), (None, "-"));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_stay_in_their_place() {
+    fn entry_paths_cannot_escape_the_destination() {
         let place = Place {
             root: "/r".into(),
             name: "n".into(),

@@ -1,4 +1,4 @@
-//! `ps`: containers as rows.
+//! `ps`: lists containers.
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{Exit, Outcome};
@@ -72,7 +72,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         .iter()
         .map(|c| row(c, truncate))
         .collect();
-    // A template is tried before any row: what it names must be there.
+    // Validate the template on an empty row first, so unknown fields fail even with no rows.
     LISTING
         .text(&format, &[row(&Value::Null, true)])
         .map_err(|e| {
@@ -85,7 +85,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     LISTING.print(&format, &rows)
 }
 
-/// A container as the listing shows it.
+/// Returns a container's row for the listing.
 pub(in crate::cli) fn row(c: &Value, truncate: bool) -> Value {
     let id = c.text("Id");
     let created = Moment {
@@ -164,7 +164,7 @@ fn names(c: &Value, truncate: bool) -> String {
         .iter()
         .map(|n| n.str().trim_start_matches('/'));
     if truncate {
-        // A legacy link's name holds the linking container's; it is no name.
+        // Skip legacy link names, which have the form `container/alias`.
         return names
             .into_iter()
             .find(|n| !n.contains('/'))
@@ -174,7 +174,7 @@ fn names(c: &Value, truncate: bool) -> String {
     names.collect::<Vec<_>>().join(",")
 }
 
-/// The image's name; an id is shortened and a digest left out.
+/// Returns the image name. When truncating, shortens an ID and drops a digest.
 fn image(c: &Value, truncate: bool) -> String {
     let name = c.text("Image");
     if name.is_empty() {
@@ -189,7 +189,7 @@ fn image(c: &Value, truncate: bool) -> String {
     crate::cli::reference::without_digest(name)
 }
 
-/// Ports as the PORTS column has them: runs of them joined.
+/// Formats the PORTS column, merging consecutive ports into ranges.
 pub(in crate::cli) fn display_ports(ports: &[Value]) -> String {
     let mut ports: Vec<(i64, &str, i64, &str)> = ports
         .iter()
@@ -204,7 +204,7 @@ pub(in crate::cli) fn display_ports(ports: &[Value]) -> String {
         .collect();
     ports.sort_unstable();
     let (mut done, mut moved) = (Vec::new(), Vec::new());
-    // Runs of neighbours by address and protocol, in order of appearance.
+    // Ranges of consecutive ports per address and protocol, in order of appearance.
     let mut runs: Vec<(&str, &str, i64, i64)> = Vec::new();
     for (private, ip, public, protocol) in ports {
         if !ip.is_empty() && public != private {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_joined_in_runs() {
+    fn consecutive_ports_are_merged_into_ranges() {
         assert_eq!(
             shown(r#"[{"PrivatePort":80,"Type":"tcp"},{"PrivatePort":81,"Type":"tcp"}]"#),
             "80-81/tcp"
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_shortened_unless_told_otherwise() {
+    fn a_row_is_truncated_unless_no_trunc_is_set() {
         let c = Value::parse(br#"{"Id":"0123456789abcdef","Names":["/other/link","/me"],"Image":"repo/i:1@sha256:00","ImageID":"sha256:ff","Command":"sh -c 'a very long command'","Created":0,"Labels":{"a":"b"}}"#).unwrap();
         let short = row(&c, true);
         assert_eq!(short.text("ID"), "0123456789ab");

@@ -19,7 +19,7 @@ n tail string Show that many lines from the end
 t timestamps bool Show when each line was written
 . until string End at a time or so long ago";
 
-/// The query that container and service logs share.
+/// Builds the query shared by container and service logs.
 pub(in crate::cli) fn query(inv: &Invocation, details: bool) -> Outcome<Query> {
     let flags = &inv.flags;
     let moment = |name: &str| {

@@ -1,5 +1,5 @@
-//! `container …` and its short forms (`run`, `ps`, `exec`): the commands, one
-//! file for each that is more than a call, and `plain` for the others.
+//! The `container` commands and their short forms (`run`, `ps`, `exec`). Complex commands have
+//! their own modules, and the rest are in `plain`.
 
 mod attach;
 mod config;

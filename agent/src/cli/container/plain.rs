@@ -1,4 +1,4 @@
-//! Commands that are one call a container.
+//! Container commands that need only one API call per container.
 
 use std::io;
 
@@ -14,7 +14,7 @@ use crate::cli::http::{Query, Upload};
 use crate::cli::units::natural_key;
 use crate::cli::{ask, help, node, table, units};
 
-/// The query of `stop` and `restart`.
+/// Builds the query for `stop` and `restart`.
 fn stop_query(inv: &Invocation) -> Query {
     let timeout = inv.flags.int("timeout").or_else(|| inv.flags.int("time"));
     let query = Query::new().some("signal", inv.flags.str("signal"));
@@ -62,7 +62,7 @@ pub(super) fn remove(inv: &Invocation) -> Outcome {
         .on("");
     each(inv, |name| {
         match inv.client.delete(&path(name.trim_matches('/'), &query)) {
-            // What is not there needs no force to be gone.
+            // With `--force`, a missing container is not an error.
             Err(fault) if force && fault.is_not_found() => Ok(false),
             other => other.map(|_| true),
         }
@@ -155,7 +155,8 @@ pub(super) fn port(inv: &Invocation) -> Outcome {
 
 pub(super) const TOP_OPERANDS: &str = "CONTAINER [ps OPTIONS]";
 
-/// Docker's client wants a container.
+/// Runs `top` on a container, or shows node loads if none is given. When invoked as `docker`, a
+/// container is required.
 pub(super) fn top_or_nodes(inv: &Invocation) -> Outcome {
     match (inv.operands.is_empty(), inv.program.as_str()) {
         (false, _) => top(inv),
@@ -244,7 +245,7 @@ pub(super) fn prune(inv: &Invocation) -> Outcome {
     ))
 }
 
-/// Removes stopped containers; what went, and how many bytes it had.
+/// Removes stopped containers. Returns the report text and the reclaimed bytes.
 pub(in crate::cli) fn prune_stopped(inv: &Invocation, filters: &Filters) -> Outcome<(String, f64)> {
     let answer = inv
         .client

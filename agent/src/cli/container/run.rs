@@ -40,7 +40,7 @@ c cpu-shares int CPU weight against others
 . blkio-weight uint Disk weight (10 to 1000, 0 for none)
 . restart string When to start it again";
 
-/// A failure of `run` with Docker's code for it, and the way to help.
+/// Returns a `run` failure with Docker's exit code and a pointer to `--help`.
 fn run_failure(inv: &Invocation, message: &str) -> Exit {
     let code = match message {
         m if m.contains("executable file not found")
@@ -82,7 +82,7 @@ fn document(inv: &Invocation) -> Outcome<Value> {
         .map_err(|message| with_help(inv, 125, &message))
 }
 
-/// A file for the container's id, which goes if no id comes.
+/// The `--cidfile` file. It is removed on drop if no ID was written.
 struct IdFile {
     path: String,
     file: Option<File>,
@@ -126,7 +126,7 @@ impl Drop for IdFile {
     }
 }
 
-/// Makes the container, fetching the image where that is wanted.
+/// Creates the container, pulling the image according to `--pull`.
 fn create(inv: &Invocation, document: &Value) -> Result<String, String> {
     let flags = &inv.flags;
     let image = &inv.operands[0];
@@ -165,7 +165,7 @@ fn create(inv: &Invocation, document: &Value) -> Result<String, String> {
     Ok(id)
 }
 
-/// Other things may be missing too: a network, a container to share with.
+/// Distinguishes a missing image from other 404s, such as a missing network or container.
 fn is_missing_image(fault: &Fault) -> bool {
     fault.is_not_found() && fault.message.to_lowercase().contains("image")
 }
@@ -175,8 +175,8 @@ pub(super) fn run_create(inv: &Invocation) -> Outcome {
     exit::print_line(&create(inv, &document)?)
 }
 
-/// The streams to attach; none of a container that runs in the background,
-/// whose document then says so.
+/// Returns the streams to attach. With `--detach` there are none, and `document` is updated to
+/// match.
 fn streams(inv: &Invocation, document: &mut Value) -> Outcome<Streams> {
     let flags = &inv.flags;
     let detach_keys = flags.str("detach-keys").to_owned();
@@ -241,7 +241,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     if let Err(fault) = client.post(&path(&id, "/start"), None) {
         attached.abandon();
         if removed {
-            // Until the container that did not start is gone.
+            // Wait until the container that failed to start is removed.
             let _ = waiting.json();
         }
         return Err(run_failure(inv, &fault.to_string()));

@@ -1,4 +1,4 @@
-//! `stats`: what containers use, as it changes.
+//! `stats`: shows the live resource usage of containers.
 
 use std::io::{BufRead, BufReader, Read};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,17 +37,17 @@ const LISTING: Listing = Listing {
     ],
 };
 
-/// How often the screen is drawn again.
+/// Screen refresh interval.
 const REDRAW: Duration = Duration::from_millis(500);
-/// A sample longer than this is none.
+/// Maximum size of a sample. Longer ones are ignored.
 const SAMPLE_BYTES_MAX: u64 = 1024 * 1024;
-/// Containers watched at once: each has a connection and a thread.
+/// Maximum containers watched at once. Each takes a connection and a thread.
 const WATCHED_MAX: usize = 512;
 
-/// A container watched and what it last used.
+/// A watched container and its latest sample.
 #[derive(Clone)]
 struct Watched {
-    /// As it was asked for.
+    /// The name or ID as requested.
     name: String,
     latest: Arc<Mutex<Latest>>,
 }
@@ -79,7 +79,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         }
         let rows: Vec<Value> = watched.iter().map(|w| row(w, truncate)).collect();
         let text = LISTING.text(&format, &rows)?;
-        // Drawn over the last screen, so that nothing flickers.
+        // Overwrite the previous screen instead of clearing it, to avoid flicker.
         let screen = if terminal::stdout_is_terminal() {
             format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"))
         } else {
@@ -89,7 +89,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     }
 }
 
-/// The containers asked for, or all that run.
+/// Returns the containers named on the command line, or else those that the daemon lists.
 fn names(inv: &Invocation) -> Outcome<Vec<String>> {
     if !inv.operands.is_empty() {
         return Ok(inv.operands.clone());
@@ -104,7 +104,7 @@ fn names(inv: &Invocation) -> Outcome<Vec<String>> {
         .collect())
 }
 
-/// Containers come and go while all are watched.
+/// Updates the watch list as containers appear and disappear.
 fn follow(inv: &Invocation, watched: &mut Vec<Watched>) -> Outcome {
     let now = names(inv)?;
     watched.retain(|w| now.contains(&w.name));
@@ -154,7 +154,7 @@ fn watch(inv: &Invocation, name: String, once: bool) -> Watched {
     watched
 }
 
-/// The failure to end with once nothing is left to watch.
+/// Returns the combined error once every watched container has failed.
 fn all_failed(watched: &[Watched]) -> Option<String> {
     let failures: Vec<String> = watched
         .iter()
@@ -164,7 +164,7 @@ fn all_failed(watched: &[Watched]) -> Option<String> {
     (failures.len() == watched.len() && !failures.is_empty()).then(|| failures.join("\n"))
 }
 
-/// How long one sample may take: the daemon measures over a second or two.
+/// Poll interval and limit for `--no-stream`. The daemon takes a second or two per sample.
 const ONCE_POLL: Duration = Duration::from_millis(50);
 const ONCE_POLLS_MAX: u32 = 600;
 
@@ -228,7 +228,7 @@ fn row(watched: &Watched, truncate: bool) -> Value {
         .done()
 }
 
-/// A container nothing is known of yet.
+/// Returns the row for a container without a sample yet.
 fn blank(name: &str) -> Value {
     Row::new()
         .with("Container", name)
@@ -243,7 +243,7 @@ fn blank(name: &str) -> Value {
         .done()
 }
 
-/// Memory without the page cache that can be dropped.
+/// Returns the memory usage without reclaimable page cache.
 fn memory_used(sample: &Value) -> f64 {
     let usage = sample.float("memory_stats.usage");
     let stats = sample.at("memory_stats.stats");
@@ -256,7 +256,7 @@ fn memory_used(sample: &Value) -> f64 {
     usage
 }
 
-/// The share of one CPU since the sample before, per cent.
+/// Returns the CPU usage since the previous sample, as a percentage of one CPU.
 fn cpu_share(sample: &Value) -> f64 {
     let difference = |field: &str| {
         sample.float(&format!("cpu_stats.{field}")) - sample.float(&format!("precpu_stats.{field}"))
@@ -276,7 +276,7 @@ fn cpu_share(sample: &Value) -> f64 {
     }
 }
 
-/// Bytes read from and written to disks.
+/// Returns the bytes read from and written to block devices.
 fn blocks(sample: &Value) -> (f64, f64) {
     let (mut read, mut written) = (0.0, 0.0);
     for entry in sample.list("blkio_stats.io_service_bytes_recursive") {
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_of_the_time_between_samples() {
+    fn computes_cpu_memory_and_block_io_from_a_sample() {
         let sample = Value::parse(
             br#"{"cpu_stats":{"cpu_usage":{"total_usage":300},"system_cpu_usage":2000,"online_cpus":2},"precpu_stats":{"cpu_usage":{"total_usage":100},"system_cpu_usage":1000},"memory_stats":{"usage":100,"stats":{"inactive_file":40}},"blkio_stats":{"io_service_bytes_recursive":[{"op":"Read","value":5},{"op":"write","value":7}]}}"#,
         )

@@ -1,16 +1,14 @@
-//! The containers a command names: their place in the API, and doing the same
-//! to each of many.
+//! Helpers for commands that take containers as operands: API paths and parallel execution.
 
 use crate::cli::command::Invocation;
 use crate::cli::exit::{self, Exit, Outcome};
 use crate::cli::http::{Answer, escape};
 
-/// Operations on many containers that run side by side; more would only
-/// queue up in the daemon.
+/// Maximum concurrent operations. More would only queue in the daemon.
 const PARALLEL_MAX: usize = 50;
 
-/// Does something for every operand, many at once, and prints those for
-/// which it was done, in the order given.
+/// Runs `act` on all operands in parallel. Prints, in the given order, those for which it returned
+/// true.
 pub(super) fn each(inv: &Invocation, act: impl Fn(&str) -> Answer<bool> + Sync) -> Outcome {
     let mut failures = Vec::new();
     for names in inv.operands.chunks(PARALLEL_MAX) {
@@ -33,7 +31,7 @@ pub(super) fn each(inv: &Invocation, act: impl Fn(&str) -> Answer<bool> + Sync) 
     Exit::all(failures)
 }
 
-/// The path of a container's resource.
+/// Returns the API path of a container's resource.
 pub(super) fn path(name: &str, rest: &str) -> String {
     format!("/containers/{}{rest}", escape(name))
 }

@@ -1,4 +1,4 @@
-//! Flags into the API's documents: pure functions, refusing in Docker's words.
+//! Converts CLI flags to API request bodies, with Docker's error messages.
 
 pub(super) mod mount;
 pub(super) mod networks;
@@ -11,7 +11,7 @@ pub(super) mod subnets;
 use super::literal::{number_reason, parse_bool, parse_int};
 use super::units;
 
-/// `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
+/// Parses `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
 pub(super) fn external_ca(text: &str, trust_root: &str) -> Result<serde_json::Value, String> {
     let (mut protocol, mut url) = (String::new(), String::new());
     let mut cert = trust_root.to_owned();
@@ -42,7 +42,7 @@ pub(super) fn external_ca(text: &str, trust_root: &str) -> Result<serde_json::Va
     Ok(serde_json::json!({ "Protocol": protocol, "URL": url, "Options": options, "CACert": cert }))
 }
 
-/// Reads a certificate or a key.
+/// Checks that a certificate or key file is readable and in PEM format.
 fn pem_file(path: &str) -> Result<(), String> {
     let text = std::fs::read(path).map_err(|e| {
         let reason = e.to_string().to_lowercase();
@@ -55,7 +55,7 @@ fn pem_file(path: &str) -> Result<(), String> {
     }
 }
 
-/// Networks in CIDR form, joined by commas.
+/// Validates a comma-separated list of CIDR networks.
 fn pools(text: &str) -> Result<(), String> {
     for pool in text.split(',') {
         let parts = pool.trim().split_once('/');
@@ -79,7 +79,7 @@ fn pools(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// An address or interface, with a port or without.
+/// Validates an address or interface name with an optional port.
 fn node_address(text: &str) -> Result<(), String> {
     match text.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
@@ -94,7 +94,7 @@ fn node_address(text: &str) -> Result<(), String> {
     }
 }
 
-/// Whether a flag's value is of its kind; the reason why not, as Docker words it.
+/// Validates a flag's value for its kind. Errors use Docker's messages.
 pub(super) fn check(kind: &str, value: &str) -> Result<(), String> {
     match kind {
         "bool" => parse_bool(value).map(drop),
