@@ -1,7 +1,6 @@
-//! Blobs that come piece by piece from somewhere far: `blobs/download/<hex>`
-//! (`blobs/arriving/<hex>`, if a client sends it) holds what has come of one, also
-//! over a power cut, and the next try goes on behind it. Whether all of it is
-//! right, only the digest of the whole says.
+//! Resumable blob downloads. `blobs/download/<hex>` (or `blobs/arriving/<hex>` for uploads from a
+//! client) holds the bytes received so far. It survives a power failure, and the next attempt
+//! appends to it. The data is verified only at the end, against the blob's digest.
 
 use crate::{
     digest::{Digest, Hasher},
@@ -20,14 +19,15 @@ use std::{
     time::Duration,
 };
 
-/// Tries without a single byte, after which a sender is given up.
+/// Number of consecutive attempts without progress after which a download fails.
 const TRIES_MAX: u32 = 5;
-/// Before the first of them; each further one waits twice as long.
+/// Delay before the first retry. It doubles with each further retry.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Opens the sender's bytes from one on.
+/// Opens the remote blob at the given byte offset.
 pub(crate) type Open<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
-/// Hears how many bytes have come; its failure ends the try.
+/// Progress callback that receives the number of bytes stored so far. Returning an error aborts the
+/// attempt.
 pub(crate) type Told<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
 pub(crate) struct Downloads {
@@ -43,8 +43,8 @@ impl Downloads {
         }
     }
 
-    /// Brings a blob to its place, from where an earlier try left off. Says
-    /// whether it was not there.
+    /// Downloads a blob into the store, resuming any earlier attempt. Returns false if it was
+    /// already there.
     pub(crate) fn bring(
         &self,
         blobs: &Blobs,
@@ -62,7 +62,8 @@ impl Downloads {
         let brought = fill(&path, link, open, told)?;
         let brought = match brought == link.digest || !began_before {
             true => brought,
-            // A power cut may leave a file longer than what was written to it.
+            // Start over, because a power failure can leave a file longer than the data written to
+            // it.
             false => {
                 fs::remove_file(&path).map_err(|e| at(&path, e))?;
                 fill(&path, link, open, told)?
@@ -79,9 +80,10 @@ impl Downloads {
         Ok(true)
     }
 
-    /// Takes in a blob that is sent once, from its byte `start` on. What came
-    /// before a cut stays for the next try. Says whether it did: not what is here
-    /// meanwhile, nor a whole blob while somebody else is bringing it.
+    /// Stores a blob from a stream that starts at byte offset `start` and cannot be reopened. If
+    /// the stream is interrupted, the data is kept for the next attempt. Returns false without
+    /// reading if the blob already exists, or if `start` is 0 and another transfer of it is in
+    /// progress.
     pub(crate) fn receive(
         &self,
         blobs: &Blobs,
@@ -94,7 +96,8 @@ impl Downloads {
         };
         let turn = match start {
             0 => self.turns.try_take(link.digest),
-            // Perhaps of the try before, whose end nobody has noticed yet.
+            // Wait for the lock. The previous attempt may hold it, not yet having noticed that it
+            // was interrupted.
             _ => Some(self.turns.take(link.digest)),
         };
         if turn.is_none() || blobs.size(&link.digest).is_some() {
@@ -107,7 +110,7 @@ impl Downloads {
             return Err(lost());
         }
         if let Err(error) = filling.take(from, &mut |_| Ok(())) {
-            // On a full card it is in the way.
+            // Keep the partial file only after a read error. On a full disk it would waste space.
             if error.kind != Kind::Internal {
                 let _ = fs::remove_file(&path);
             }
@@ -115,21 +118,21 @@ impl Downloads {
         }
         if let Err(error) = check(filling.hasher.finish(), link.digest) {
             let _ = fs::remove_file(&path);
-            // A power cut may have spoiled what was here.
+            // A power failure may have corrupted the part stored earlier.
             return Err(if start == 0 { error } else { lost() });
         }
         blobs.adopt(&path, &link.digest)?;
         Ok(true)
     }
 
-    /// Bytes that have come of a blob. Somebody may still be bringing it: more
-    /// of them do no harm.
+    /// Returns the bytes received so far of a blob. A running transfer may append more, which is
+    /// harmless.
     pub(crate) fn begun(&self, blob: &Digest) -> u64 {
         fs::metadata(self.folder.join(blob.hex())).map_or(0, |data| data.len())
     }
 
-    /// Throws away what nobody is bringing, but for what is in use; gives the
-    /// bytes freed.
+    /// Deletes the partial files that are neither being written nor in use. Returns the bytes
+    /// freed.
     pub(crate) fn clear(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
         let mut freed = 0;
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
@@ -148,7 +151,7 @@ impl Downloads {
     }
 }
 
-/// Fills the file up to its size; gives the digest of all that is in it.
+/// Downloads the rest of the file, with retries. Returns the digest of its entire content.
 fn fill(
     path: &Path,
     link: &Descriptor,
@@ -169,7 +172,7 @@ fn fill(
             Err(error) => error,
         };
         tries += 1;
-        // Who refuses will do so again.
+        // Retry only transient errors. A rejection would just be repeated.
         if error.kind != Kind::Internal || tries == TRIES_MAX {
             return Err(error);
         }
@@ -187,7 +190,7 @@ struct Filling {
 }
 
 impl Filling {
-    /// Goes on behind what is in the file, of which `most` bytes are kept.
+    /// Opens the file for appending. Keeps and hashes at most `most` of its existing bytes.
     fn open(path: &Path, most: u64, size: u64) -> Result<Self> {
         let within = |e: io::Error| at(path, e);
         let mut options = File::options();
@@ -222,7 +225,7 @@ impl Filling {
         loop {
             let count = match from.read(&mut buffer) {
                 Ok(count) => count,
-                // The other end's fault or the way's: there is another try.
+                // A failure of the peer or the network is `Internal`, so it is retried.
                 Err(e) => return Err(Error::internal(Error::from(e).message)),
             };
             let bytes = buffer.get(..count).unwrap_or_default();
@@ -235,7 +238,7 @@ impl Filling {
                     self.size
                 )));
             }
-            // A full card is no reason to ask again.
+            // A write error such as a full disk is `Conflict`, so it is not retried.
             let written = self.file.write_all(bytes);
             written.map_err(|e| Error::conflict(Error::from(e).message))?;
             self.note(bytes);

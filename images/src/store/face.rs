@@ -1,37 +1,35 @@
-//! What the store's calls take and give.
+//! Argument and result types of the store's API.
 
 use crate::{config::ImageConfig, digest::Digest, manifest::Descriptor, platform::Platform};
 use serde::{Deserialize, Serialize};
 
-/// One image for one platform, whole and unpackable.
+/// A complete image for one platform.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// Digest of the config: what Docker calls the image's id.
+    /// The image ID, which is the digest of the config.
     pub id: Digest,
     /// Digest of the manifest.
     pub manifest: Digest,
-    /// The same, or one of this node's own where some layers are here only as what
-    /// was in them.
+    /// Digest of the manifest that lists the layers as stored. It is a locally generated manifest
+    /// if some layers are stored only uncompressed, and otherwise equals `manifest`.
     pub(crate) kept: Digest,
     /// What tags point to: the manifest, or the index it was chosen from.
     pub target: Descriptor,
-    /// What it runs on.
     pub platform: Platform,
-    /// The config document.
     pub config: ImageConfig,
     /// Familiar names, sorted.
     pub repo_tags: Vec<String>,
     /// `name@sha256:…`, sorted.
     pub repo_digests: Vec<String>,
-    /// Bytes of the unpacked layers' files and links, as Docker counts.
+    /// Total size in bytes of the unpacked layers' files and links, as Docker counts it.
     pub size: u64,
     /// Chain ids of the layers, bottom first.
     pub chain: Vec<Digest>,
-    /// Unix seconds at which a tag last came to point here.
+    /// When the image was last tagged, in Unix seconds.
     pub tagged_at: i64,
 }
 
-/// One line of `docker images`: an image and what it shares.
+/// One row of `docker images`.
 #[derive(Clone, Debug)]
 pub struct Summary {
     pub image: Image,
@@ -39,7 +37,7 @@ pub struct Summary {
     pub shared_size: u64,
 }
 
-/// One container's use of an image, as the caller sees it.
+/// A container's use of an image, as reported by the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Use {
     /// Image id.
@@ -50,29 +48,29 @@ pub struct Use {
     pub running: bool,
 }
 
-/// One image that a load brought.
+/// An image added by a load.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
-    /// Familiar name; `None` for an image that came without.
+    /// The familiar name, or `None` for an untagged image.
     pub name: Option<String>,
     /// Image id.
     pub id: Digest,
-    /// The image that had this name until now.
+    /// ID of the image that previously had this name.
     pub replaced: Option<Digest>,
 }
 
-/// How far a load is, for a person.
+/// A progress report for one layer of a load.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadProgress {
-    /// Uncompressed digest of the layer being unpacked.
+    /// Diff ID of the layer being unpacked.
     pub layer: Digest,
     /// Bytes of the layer's blob read so far.
     pub current: u64,
-    /// Bytes of the layer's blob.
+    /// Size of the layer's blob in bytes.
     pub total: u64,
 }
 
-/// What a removal did, in order.
+/// One action performed by an image removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removed {
     /// A familiar name or `name@digest`.
@@ -81,11 +79,11 @@ pub enum Removed {
     Deleted(String),
 }
 
-/// What a prune did.
+/// The result of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
     pub removed: Vec<Removed>,
-    /// Bytes.
+    /// Bytes freed.
     pub reclaimed: u64,
 }
 
@@ -94,46 +92,46 @@ pub struct Pruned {
 pub struct LayerStep {
     /// The image id for the newest line, else `None` (`<missing>`).
     pub id: Option<Digest>,
-    /// RFC 3339, as the image says.
+    /// RFC 3339 timestamp from the image's config.
     pub created: Option<String>,
     pub created_by: String,
     pub comment: String,
     pub tags: Vec<String>,
-    /// Bytes of the unpacked layer; 0 for steps without one.
+    /// Size of the unpacked layer in bytes, or 0 if the step created no layer.
     pub size: u64,
 }
 
-/// What `docker import` and `docker commit` are told beside the tar.
+/// Options of `docker import` and `docker commit`.
 #[derive(Clone, Debug, Default)]
 pub struct ImportOptions {
-    /// Name to give; `None` leaves it unnamed.
+    /// Name of the new image. `None` leaves it untagged.
     pub name: Option<String>,
     /// Dockerfile lines (`CMD …`).
     pub changes: Vec<String>,
-    /// For the history.
+    /// Comment for the image's history.
     pub message: Option<String>,
-    /// Who commits.
+    /// Author of a commit.
     pub author: String,
-    /// Of an import. `None`: this machine's.
+    /// Platform of an imported image. Defaults to this node's.
     pub platform: Option<Platform>,
 }
 
-/// What `/distribution/{name}/json` tells, as JSON too.
+/// The response of `/distribution/{name}/json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Distribution {
     pub descriptor: Descriptor,
     pub platforms: Vec<Platform>,
-    /// The name is here only because a task's image came from its registry, where it
-    /// may lead to another by now.
+    /// The name is known locally only because the image was pulled for a task. The tag in the
+    /// registry may have moved since.
     #[serde(default)]
     pub is_cached: bool,
 }
 
-/// What the store takes on disk, for `system df`.
+/// The store's disk usage, for `system df`.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
-    /// Bytes of all unpacked layers, each once.
+    /// Total bytes of the unpacked layers, counting shared ones once.
     pub layers_size: u64,
     /// Bytes of all blobs.
     pub blobs_size: u64,

@@ -1,26 +1,26 @@
-//! Which images were used last, and by whom: what decides who goes first when
-//! the card fills up. It reaches the disk with whatever else does, and is no
-//! reason to write: containers themselves say what is in use.
+//! Records when each image was last used and by which user (such as a service), to decide the
+//! eviction order when the disk fills up. The history is saved with other table changes and never
+//! triggers a write, because the containers themselves determine what is in use.
 
 use crate::digest::Digest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Images that are kept of one user: of now, and before.
+/// Number of images remembered per user: the current and the previous one.
 const KEPT: usize = 2;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct History {
-    /// Counts uses: a board may not know the time.
+    /// Counts uses. Serves as a logical clock, because a node's time may be wrong.
     count: u64,
-    /// Image id → the last of them.
+    /// Maps each image ID to the `count` of its last use.
     last: BTreeMap<Digest, u64>,
-    /// By user, the image of now first.
+    /// Each user's images, the current one first.
     users: BTreeMap<String, Vec<Digest>>,
 }
 
-/// Any two are alike to who asks whether there is something to write.
+/// Always equal, so that a change to the history alone does not cause a table write.
 impl PartialEq for History {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -30,7 +30,7 @@ impl PartialEq for History {
 impl Eq for History {}
 
 impl History {
-    /// An empty user is nobody in particular.
+    /// Records a use of `image`. If `user` is empty, only the order of use is updated.
     pub(crate) fn note(&mut self, image: Digest, user: &str) {
         self.count += 1;
         self.last.insert(image, self.count);
@@ -47,7 +47,7 @@ impl History {
         self.last.get(image).copied().unwrap_or(0)
     }
 
-    /// What these users have and had, and what all others do.
+    /// Returns the current and previous images of `users`, and those of all other users.
     pub(crate) fn images_of(&self, users: &BTreeSet<String>) -> [BTreeSet<Digest>; 2] {
         let images = |is_among: bool| {
             let those = self.users.iter();
@@ -57,7 +57,7 @@ impl History {
         [images(true).collect(), images(false).collect()]
     }
 
-    /// Forgets images that are gone, and who used nothing else.
+    /// Drops the entries of images not in `images`, and users that have no images left.
     pub(crate) fn keep_only(&mut self, images: &BTreeSet<Digest>) {
         self.last.retain(|image, _| images.contains(image));
         self.users.retain(|_, used| {
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_has_what_it_would_go_back_to() {
+    fn remembers_the_current_and_previous_image_of_each_user() {
         let [a, b, c] = [b"a", b"b", b"c"].map(|text| Digest::of(text));
         let mut history = History::default();
         for image in [a, b, b, c, c] {

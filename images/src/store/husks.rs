@@ -1,16 +1,16 @@
-//! Blobs that are not kept, as the layers that they became make them again:
-//! `blobs/husks/<blob>-<chain id>` is what that layer's folder lacks. Where several
-//! images have the layer on others, each folder has a husk, and any of them will do.
-//! What was in a compressed layer has one, too, under its own digest: for nodes that
-//! have some of it from an older layer, and take the rest.
+//! Tar-split metadata ("husks"), from which an uncompressed layer blob is rebuilt instead of being
+//! stored. `blobs/husks/<blob>-<chain id>` holds the data that the layer's directory lacks. If a
+//! layer is unpacked on several different parents, each directory has its own husk, and any of them
+//! can be used. The content of a compressed layer also has a husk, under its diff ID, for nodes
+//! that have some of its chunks from an older layer and download only the rest.
 //!
-//! The compressed layer itself stays packed, although that costs a third or so of its
-//! folder: nothing makes it again byte for byte, and its registry may be out of reach for
-//! good. It is what other nodes get with the fewest bytes, what `push`, `save` and bundles
-//! give under the digest that everybody knows, and what a later bundle may refer to.
+//! The compressed blob itself is kept, although it costs about a third of its directory's size. It
+//! cannot be reproduced byte for byte, and its registry may never be reachable again. It is the
+//! smallest form to send to other nodes, it lets `push`, `save` and bundles keep the published
+//! digest, and a later bundle may refer to it.
 //!
-//! **Invariant:** a blob that the table needs is packed, or has a husk whose layer the
-//! table has, too. A packed one goes only when the table has said so on disk.
+//! Invariant: every blob that the table needs is either stored as a file or has a husk whose layer
+//! is in the table. The file is deleted only after that table is on disk.
 
 use crate::{
     digest::Digest,
@@ -26,15 +26,16 @@ use std::{
     sync::Mutex,
 };
 
-/// Bytes of a tar from which on a husk is worth its file.
+/// Minimum tar size for which a husk is worth creating.
 pub(super) const TAR_BYTES_MIN: u64 = 64 << 10;
 
 pub(crate) struct Husks {
     pub(super) folder: PathBuf,
-    /// Where blobs are packed.
+    /// Directory of the blobs that are stored as files.
     packed: PathBuf,
     layers: PathBuf,
-    /// Of who has a packed blob come for its husks, or go for them.
+    /// Serializes replacing husks with a blob file, and deleting a blob file in favour of its
+    /// husks.
     turn: Mutex<()>,
 }
 
@@ -48,17 +49,17 @@ impl Husks {
         }
     }
 
-    /// Opens a blob that some layer makes again.
+    /// Opens a blob that can be rebuilt from an unpacked layer.
     pub(super) fn open(&self, blob: &Digest) -> Option<Blob> {
         self.first_of(blob, |chain| self.open_of(blob, chain))
     }
 
-    /// What the first of a blob's layers gives that has it.
+    /// Returns the first `Some` that `give` yields for the layers with a husk of `blob`.
     fn first_of<T>(&self, blob: &Digest, give: impl Fn(&Digest) -> Option<T>) -> Option<T> {
         self.layers_of(blob).iter().find_map(give)
     }
 
-    /// The layers that make a blob again.
+    /// Returns the chain IDs of the layers from which `blob` can be rebuilt.
     pub(crate) fn layers_of(&self, blob: &Digest) -> Vec<Digest> {
         let own = self.all().into_iter().filter(|(of, _)| of == blob);
         own.map(|(_, chain)| chain).collect()
@@ -74,26 +75,26 @@ impl Husks {
         Husk::open(&self.path(blob, chain), &folder).ok()
     }
 
-    /// Some chunks of a blob, if a layer makes it again.
+    /// Returns a blob's chunk sample, if it has a husk.
     pub(crate) fn sample(&self, blob: &Digest) -> Option<Sample> {
         let husk = self.first_of(blob, |chain| self.husk(blob, chain));
         husk.map(|husk| husk.sample())
     }
 
-    /// Every blob that a layer makes again with all its chunks, each read in its turn.
+    /// Iterates over the rebuildable blobs and their chunk lists, reading each list lazily.
     pub(crate) fn listed(&self) -> impl Iterator<Item = (Digest, Chunks)> {
         self.each()
             .filter_map(|(blob, husk)| Some((blob, husk.chunks()?)))
     }
 
-    /// A husk of each blob that has any: where it became several folders, any will do.
+    /// Iterates over one husk per blob. If a blob has several, any of them will do.
     fn each(&self) -> impl Iterator<Item = (Digest, Husk)> {
         let all: BTreeMap<Digest, Digest> = self.all().into_iter().collect();
         let all = all.into_iter();
         all.filter_map(|(blob, chain)| Some((blob, self.husk(&blob, &chain)?)))
     }
 
-    /// Blobs that have much in common with another one, each with its own sample.
+    /// Returns the blobs that share many chunks with `sample`, each with its own sample.
     pub(crate) fn alike(&self, sample: &Sample) -> Vec<(Digest, Sample)> {
         if sample.is_small() {
             return Vec::new();
@@ -103,7 +104,8 @@ impl Husks {
         alike.collect()
     }
 
-    /// Takes in the husk of a layer that is in its place. Without it the blob stays.
+    /// Saves the husk of a layer whose directory has its final name. If that fails, the blob file
+    /// is kept.
     pub(super) fn keep(&self, husk: Draft, blob: &Digest, chain: &Digest) {
         let folder = self.layers.join(chain.hex());
         if let Err(e) = husk.finish(&self.path(blob, chain), &folder, blob) {
@@ -111,25 +113,26 @@ impl Husks {
         }
     }
 
-    /// Has a packed blob take the place of its husks: it came as none was of use.
+    /// Stores a blob file with `put` and deletes the blob's husks. The file was fetched because
+    /// none of them was usable.
     pub(super) fn replace(
         &self,
         blob: &Digest,
         put: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         let _turn = lock(&self.turn);
-        // Never neither of them.
+        // Store the file first, so that one of the two always exists.
         put()?;
         self.remove(|of, _| of == blob);
         Ok(())
     }
 
-    /// Removes packed blobs that layers make again. `layers`: those that the table
-    /// on disk has.
+    /// Deletes the blob files that can be rebuilt from layers. `layers` must come from the table as
+    /// written to disk.
     pub(super) fn unpack_only(&self, layers: &BTreeMap<Digest, u64>) {
         let _turn = lock(&self.turn);
         for (blob, chain) in self.all() {
-            // Mostly the packed one went long ago.
+            // Usually the blob file was deleted long ago.
             let is_twice = layers.contains_key(&chain) && self.is_packed(&blob);
             if is_twice && self.open_of(&blob, &chain).is_some() {
                 let _ = fs::remove_file(self.packed.join(blob.hex()));
@@ -137,9 +140,9 @@ impl Husks {
         }
     }
 
-    /// Of `layers`, which are in the table, those that nothing else can take the place
-    /// of for a blob in `blobs`. `stays` says which are kept anyway. Fails rather than
-    /// overlook one.
+    /// Returns those of the table's `layers` that must be kept as the only source of a blob in
+    /// `blobs`. `stays` identifies the layers that are kept anyway. Fails if the husks cannot be
+    /// listed, rather than miss one.
     pub(super) fn needed(
         &self,
         layers: &BTreeMap<Digest, u64>,
@@ -151,12 +154,12 @@ impl Husks {
         let stay = all.iter().filter(|(_, chain)| stays(chain));
         let safe: BTreeSet<Digest> = stay.map(|(blob, _)| *blob).collect();
         all.retain(|(blob, _)| !safe.contains(blob) && !self.is_packed(blob));
-        // One for each blob.
+        // Keep one layer per blob.
         let needed: BTreeMap<Digest, Digest> = all.into_iter().collect();
         Ok(needed.into_values().collect())
     }
 
-    /// Removes husks by their blob and their layer.
+    /// Removes the husks for which `is_gone(blob, chain)` is true.
     pub(super) fn remove(&self, is_gone: impl Fn(&Digest, &Digest) -> bool) {
         for (blob, chain) in self.all() {
             if is_gone(&blob, &chain) {
@@ -169,7 +172,7 @@ impl Husks {
         self.packed.join(blob.hex()).exists()
     }
 
-    /// Blobs that have one, each with the layer that it is of.
+    /// Lists all husks as pairs of blob digest and chain ID.
     pub(super) fn all(&self) -> Vec<(Digest, Digest)> {
         self.read().unwrap_or_default()
     }

@@ -1,7 +1,6 @@
-//! Unpacked layers: `layers/<chain id>` is a folder overlayfs can use as it
-//! is. Each is filled under another name and renamed when its tar had the
-//! digest the image's config promises. Two callers that need one layer at the
-//! same time unpack it once.
+//! Unpacked layers. `layers/<chain id>` is a directory that overlayfs can use directly. Each layer
+//! is unpacked under a temporary name and renamed once its tar matches the diff ID in the image's
+//! config. Concurrent requests for the same layer unpack it only once.
 
 use crate::{
     compression::Decoder,
@@ -22,23 +21,23 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-/// Names that start so are unfinished or on their way out.
+/// Name prefix of unfinished layers. `TRASH` marks those awaiting deletion.
 const DRAFT: &str = ".draft-";
 const TRASH: &str = ".trash-";
 
 pub(crate) struct Layers {
     folder: PathBuf,
     serial: AtomicU64,
-    /// Of those that unpack one.
+    /// Per-layer locks, held while unpacking.
     turns: Turns,
-    /// Not only programs are shared with other layers.
+    /// Deduplicates all files across layers, not only programs.
     pub(super) shares_all: AtomicBool,
 }
 
-/// Where a layer is in its image, and what it must turn out to be.
+/// A layer's position in its image, and its expected digests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place<'a> {
-    /// Chain ids of the image up to and with this layer.
+    /// The image's chain IDs up to and including this layer.
     pub(crate) chain: &'a [Digest],
     pub(crate) diff_id: Digest,
     pub(crate) blob: Digest,
@@ -56,7 +55,7 @@ impl Place<'_> {
     }
 }
 
-/// Chain ids of layers by their diff ids, bottom first: OCI's definition.
+/// Computes chain IDs from diff IDs as OCI defines them, bottom first.
 pub(crate) fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
     let mut chain: Vec<Digest> = Vec::with_capacity(diff_ids.len());
     for diff_id in diff_ids {
@@ -84,8 +83,8 @@ impl Layers {
         self.folder.join(chain.hex())
     }
 
-    /// Makes the layer be there. `Some` bytes if this call unpacked it; its
-    /// folder is then whole but not yet known to be durable.
+    /// Unpacks the layer unless it exists. Returns its size in bytes if this call unpacked it. The
+    /// directory is then complete but not yet synced to disk.
     pub(crate) fn ensure(
         &self,
         blobs: &Blobs,
@@ -123,14 +122,14 @@ impl Layers {
         let path = self.path(own);
         fs::rename(&draft.0, &path).map_err(|e| at(&path, e))?;
         if let Some(husk) = husk {
-            // Nothing makes a compressed one again, byte for byte: it stays, and what
-            // was in it can be had by itself, too.
+            // Key the husk by diff ID. A compressed blob cannot be reproduced byte for byte and is
+            // kept, but the husk makes its uncompressed content available too.
             blobs.husks.keep(husk, &place.diff_id, own);
         }
         Ok(Some(size))
     }
 
-    /// The layers of other images than the one that has `below`, the newest first.
+    /// Returns the layers to deduplicate files against: all except `below`, newest first.
     fn donors(&self, below: &[Digest]) -> Donors {
         let mut all = BTreeSet::new();
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
@@ -149,7 +148,7 @@ impl Layers {
         Donors::new(&all, self.shares_all.load(Ordering::Relaxed))
     }
 
-    /// Holds a blob against the digest its layer must have, without unpacking.
+    /// Verifies a blob against the layer's diff ID without unpacking it.
     pub(crate) fn check(&self, blobs: &Blobs, place: Place<'_>, limits: Limits) -> Result<()> {
         if place.blob == place.diff_id {
             return Ok(());
@@ -161,7 +160,7 @@ impl Layers {
         place.expect(bytes.finish().0)
     }
 
-    /// Moves a layer out of sight; the caller removes the rest without haste.
+    /// Renames a layer to a trash directory, which the caller deletes later.
     pub(crate) fn discard(&self, chain: &Digest) -> Result<Option<PathBuf>> {
         let trash = self.unused(TRASH);
         match fs::rename(self.path(chain), &trash) {
@@ -171,8 +170,8 @@ impl Layers {
         }
     }
 
-    /// Moves every layer not in `keep` out of sight, unfinished ones too when
-    /// nobody is at work yet.
+    /// Moves every layer not in `keep` to the trash. `unfinished_too` includes unfinished layers,
+    /// and is safe only while nothing is being unpacked.
     pub(crate) fn discard_all_but(
         &self,
         keep: &BTreeSet<Digest>,
@@ -203,8 +202,7 @@ impl Layers {
     }
 }
 
-/// Removes discarded folders. What cannot be removed now is found again at
-/// the next start.
+/// Deletes trash directories. Failed deletions are retried at the next start.
 pub(crate) fn empty_trash(trash: Vec<PathBuf>) {
     for path in trash {
         if let Err(e) = fs::remove_dir_all(&path)
@@ -230,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chain_ids_are_ocis() {
+    fn chain_ids_follow_the_oci_definition() {
         let (a, b) = (Digest::of(b"a"), Digest::of(b"b"));
         let chain = chain_ids(&[a, b]);
         assert_eq!(chain, [a, Digest::of(format!("{a} {b}").as_bytes())]);

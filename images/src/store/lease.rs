@@ -1,6 +1,6 @@
-//! What is being worked on stays: a lease pins the digests one operation has
-//! touched, and when it ends takes away what the operation added and no image
-//! came to need. A failed load therefore leaves the store as it was.
+//! Leases protect data from GC while an operation uses it. A lease pins every digest that the
+//! operation touches. When dropped, it removes whatever the operation added that no image
+//! references, so a failed load leaves the store unchanged.
 
 use crate::{
     digest::Digest,
@@ -21,12 +21,12 @@ use std::{
     sync::Arc,
 };
 
-/// Digests in use by running operations, counted. Blobs, chain ids and image
-/// ids share the map: no two of them can be equal by chance.
+/// Reference counts of the digests that running operations use. Blob digests, chain IDs and image
+/// IDs share one map, because they cannot collide by accident.
 pub(crate) type Pins = BTreeMap<Digest, usize>;
 
-/// Bytes of plain layers that may stay packed although they are folders: to let each
-/// small one go by itself would wear the card.
+/// Bytes of uncompressed layers that may be stored both as a blob and unpacked before the blobs are
+/// deleted. Syncing to delete each small one separately would wear out flash storage.
 const TWICE_BYTES_MAX: u64 = 4 << 20;
 
 /// One operation's pins.
@@ -35,7 +35,7 @@ pub(crate) struct Lease {
     pinned: BTreeSet<Digest>,
     new_blobs: BTreeSet<Digest>,
     new_layers: BTreeSet<Digest>,
-    /// Plain layers among them that are packed, too, and their bytes.
+    /// The new uncompressed layers whose blob files still exist, and their total size in bytes.
     twice: (Vec<Digest>, u64),
 }
 
@@ -56,8 +56,7 @@ impl Lease {
         }
     }
 
-    /// Takes over what an earlier operation left for another try, as if it were
-    /// its own.
+    /// Takes ownership of the blobs that earlier operations kept for a retry.
     pub(crate) fn adopt_arrived(&mut self) {
         let arrived = lock(&self.inner.state).table.arrived.clone();
         arrived.iter().for_each(|digest| self.pin(*digest));
@@ -80,7 +79,7 @@ impl Lease {
         Ok(stored)
     }
 
-    /// Makes a blob of a file that was checked.
+    /// Moves a verified file into the blob store.
     pub(crate) fn adopt(&mut self, file: &Path, digest: Digest) -> Result<()> {
         self.pin(digest);
         self.inner.blobs.adopt(file, &digest)?;
@@ -88,8 +87,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Has a blob come from elsewhere, if it is not here; says whether it came.
-    /// `open` gives its bytes from one on, `told` hears how many are here.
+    /// Downloads a blob unless it exists, and returns true if it did. `open` opens the source at a
+    /// byte offset, and `told` receives the number of bytes stored so far.
     pub(crate) fn bring(
         &mut self,
         link: &Descriptor,
@@ -105,8 +104,8 @@ impl Lease {
         Ok(is_new)
     }
 
-    /// Stores a blob that is sent once, from its byte `start` on: what is before
-    /// that came with an earlier try.
+    /// Stores a blob from a stream that starts at byte offset `start`. An earlier attempt must have
+    /// stored the preceding bytes.
     pub(crate) fn receive(
         &mut self,
         link: &Descriptor,
@@ -119,12 +118,13 @@ impl Lease {
         if !is_taken && start == 0 {
             return self.write(from, Some(link.digest)).map(|_| ());
         }
-        // Also what somebody else brought meanwhile: the last of us clears up.
+        // Also if another operation stored it meanwhile, so that the last lease to end cleans it
+        // up.
         self.new_blobs.insert(link.digest);
         Ok(())
     }
 
-    /// Makes a layer be there, and sure that the blob is one for it.
+    /// Unpacks a layer unless it exists, and verifies that the blob matches its diff ID.
     pub(crate) fn ensure(&mut self, place: Place<'_>, progress: &mut dyn FnMut(u64)) -> Result<()> {
         for chain in place.chain {
             self.pin(*chain);
@@ -132,7 +132,7 @@ impl Lease {
         let inner = Arc::clone(&self.inner);
         let own = place.chain.last();
         let is_here = own.is_some_and(|own| inner.layers.path(own).exists());
-        // After the last one the table is written in any case.
+        // Settle before the next layer, because after the last one the table is written anyway.
         if self.twice.1 >= TWICE_BYTES_MAX && !is_here {
             inner.settle(&std::mem::take(&mut self.twice).0)?;
         }
@@ -142,14 +142,15 @@ impl Lease {
         if let (Some(size), Some(own)) = (unpacked, own) {
             self.new_layers.insert(*own);
             lock(&self.inner.state).unpacked.insert(*own, size);
-            // A compressed one stays, and one that a folder gave is not there twice.
+            // Count only uncompressed blobs stored as files. Compressed blobs are kept, and a blob
+            // rebuilt from another directory has no file.
             if place.blob == place.diff_id && inner.blobs.husks.is_packed(&place.blob) {
                 self.twice.0.push(*own);
                 self.twice.1 += size;
             }
             return Ok(());
         }
-        // The layer was here, so nobody has looked into this blob yet.
+        // The layer already existed, so this blob has not been verified unless the table has it.
         if lock(&self.inner.state).table.blobs().contains(&place.blob) {
             return Ok(());
         }

@@ -1,13 +1,11 @@
-//! The store of one node: blobs by digest, unpacked layers by chain id, and
-//! the table of images and tags. `Store` is cheap to clone and may be used
-//! from any thread; one process at a time has a store open.
+//! A node's image store: blobs by digest, unpacked layers by chain ID, and the table of images and
+//! tags. `Store` is cheap to clone and thread-safe. Only one process at a time can open a store.
 //!
-//! How a crash leaves either a whole image or none: blobs and layers appear
-//! under their names first, then the file system is synced, then the table
-//! that makes them an image is renamed into place. What a table does not
-//! mention when a store is opened is thrown away, as nobody knows whether it
-//! reached the disk; so are layers that it has early, for an image that did
-//! not come.
+//! Crash safety: an image is either complete or absent. Blobs and layers are renamed into place
+//! first, then the file system is synced, and then the table that references them is renamed into
+//! place. Opening the store deletes everything that the table does not reference, because it may
+//! not have been synced. It also deletes layers that were recorded early for an image that was
+//! never completed.
 
 mod blob;
 mod blobs;
@@ -54,7 +52,7 @@ pub(crate) use query::{choose, find_id, id_of};
 pub use room::InUse;
 pub(crate) use table::{Record, Table, Variant};
 
-/// A second in all: longer than a process takes to end.
+/// One second in total, which is longer than a process takes to exit.
 const LOCK_ATTEMPTS: u32 = 50;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
@@ -64,27 +62,27 @@ pub struct Store {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// Keeps an image and its layers from being removed while it lives.
+/// Protects an image and its layers from removal until dropped.
 pub struct Hold {
     _lease: Lease,
 }
 
 pub(crate) struct Inner {
     pub(crate) blobs: Blobs,
-    /// Blobs that are coming from registries.
+    /// Partial downloads from registries.
     pub(crate) downloads: Downloads,
-    /// Layers that clients are sending. Apart, as a pull is not to wait for a slow
-    /// client, and as what is left of them goes earlier.
+    /// Partial layer uploads from clients. They are separate from `downloads` so that a pull never
+    /// waits for a slow client, and because their leftovers are deleted sooner.
     pub(crate) arrivals: Downloads,
     pub(crate) layers: layers::Layers,
-    /// Layers that are coming from other nodes.
+    /// Layers being downloaded from other nodes.
     pub(crate) partials: Partials,
-    /// Who is asked for what is not here.
+    /// The registry access settings.
     pub(crate) registries: OnceLock<Registries>,
     keeper: OnceLock<room::Keeper>,
     pub(crate) limits: Limits,
     pub(crate) state: Mutex<State>,
-    /// Folder of the table and of the lock.
+    /// Directory of the table and the lock file.
     folder: PathBuf,
     /// Locked for as long as the store is open.
     lock: File,
@@ -94,28 +92,28 @@ pub(crate) struct Inner {
 pub(crate) struct State {
     pub(crate) table: Table,
     pub(crate) pins: lease::Pins,
-    /// Blobs whose folders did not fit: bytes that they need more than they have, and
-    /// when that was seen.
+    /// Blobs that ran out of disk space while being unpacked: the estimated bytes needed beyond the
+    /// blob's size, and when the failure occurred.
     outgrown: BTreeMap<Digest, (u64, std::time::Instant)>,
-    /// Layers unpacked since the store was opened, with their bytes; durable
-    /// only once the table has them too.
+    /// Layers unpacked since the store was opened, with their sizes in bytes. They are durable only
+    /// once they are also in the table.
     pub(crate) unpacked: BTreeMap<Digest, u64>,
 }
 
-/// What was removed.
+/// The result of a sweep.
 #[derive(Default)]
 struct Swept {
-    /// Chain ids.
+    /// Chain IDs of the removed layers.
     layers: Vec<Digest>,
-    /// Bytes of those and of blobs.
+    /// Bytes freed, including blobs.
     freed: u64,
-    /// Folders out of sight, to be emptied once the state is not locked any more.
+    /// Trash directories to delete after releasing the state lock.
     trash: Vec<PathBuf>,
 }
 
 impl Store {
-    /// Opens (or makes) the store in a node's data folder, removing what a
-    /// crash left half made. Fails if another process has it open.
+    /// Opens or creates the store in a node's data directory, and removes anything that a crash
+    /// left unfinished. Fails if another process has it open.
     pub fn open(data_dir: &Path) -> Result<Self> {
         Self::open_with(data_dir, Limits::default())
     }
@@ -125,7 +123,7 @@ impl Store {
         blobs::make_folder(&folder)?;
         let path = folder.join("lock");
         let (lock, is_read_only) = match File::create(&path) {
-            // What is there is still of use.
+            // The existing images are still usable on a read-only file system.
             Err(e) if e.kind() == ErrorKind::ReadOnlyFilesystem => (File::open(&path), true),
             made => (made, false),
         };
@@ -137,7 +135,7 @@ impl Store {
             let mut table = Table::before(&folder);
             rescue::complete(&mut table, &blobs, &layers);
             log::error!("{why}: {} images were found again", table.records.len());
-            // Else the next start has to do it again.
+            // Save it, or the next start would have to rebuild it again.
             if let Err(e) = table.write(&folder) {
                 log::warn!("{e}");
             }
@@ -170,27 +168,27 @@ impl Store {
         Ok(store)
     }
 
-    /// Says how registries are reached, before any is asked; the first word
-    /// counts.
+    /// Sets the registry access settings. Must be called before the first registry request, and
+    /// only the first call has an effect.
     pub fn reach(&self, registries: Registries) {
         let _ = self.inner.registries.set(registries);
     }
 
-    /// Says whether new layers share every file that another has, too, or only programs
-    /// and what packages install. Containers see that such a file has several links.
+    /// Sets whether new layers hard-link every file that another layer also has, or only programs
+    /// and files installed by packages. Containers can see the higher link count of such files.
     pub fn share_all_files(&self, all: bool) {
         self.inner.layers.shares_all.store(all, Ordering::Relaxed);
     }
 
-    /// How registries are reached.
+    /// Returns the registry access settings.
     #[must_use]
     pub fn registries(&self) -> &Registries {
         self.inner.registries.get_or_init(Registries::default)
     }
 
-    /// Keeps the image and its layers in place until the hold is dropped; by what its
-    /// tags point to, only from going by itself.
-    /// Take one between resolving an image and recording its use.
+    /// Protects the image with this ID and its layers until the hold is dropped. Given a target
+    /// digest instead, it prevents only automatic eviction. Take a hold between resolving an image
+    /// and recording its use.
     #[must_use]
     pub fn hold(&self, id: &Digest) -> Hold {
         let mut lease = Lease::new(&self.inner);
@@ -198,7 +196,8 @@ impl Store {
         Hold { _lease: lease }
     }
 
-    /// Where the image's layers are or will be, bottom first, unpacked or not.
+    /// Returns the paths of the image's layer directories, bottom first, whether or not they are
+    /// unpacked yet.
     #[must_use]
     pub fn layer_folders(&self, image: &Image) -> Vec<PathBuf> {
         image
@@ -208,7 +207,7 @@ impl Store {
             .collect()
     }
 
-    /// Gives an image one more name; gives the image that had it until now.
+    /// Adds a tag to an image. Returns the ID of the image that previously had the tag.
     pub fn tag(&self, image: &str, name: &str) -> Result<Option<Digest>> {
         let reference: crate::Reference = name.parse().map_err(|e: Error| {
             e.within(format_args!(
@@ -233,9 +232,8 @@ impl Store {
         Ok(before.and_then(|before| query::id_of(&state.table, &before)))
     }
 
-    /// Removes what no image, no hold and none of `used` (image ids) needs;
-    /// gives the bytes freed. Images removed by force while in use go here
-    /// once their last container is gone.
+    /// Removes data that no image, hold or image ID in `used` needs, and returns the bytes freed.
+    /// This deletes a force-removed image once its last container is gone.
     pub fn gc(&self, used: &BTreeSet<Digest>) -> Result<u64> {
         let is_due = {
             let state = lock(&self.inner.state);
@@ -245,7 +243,7 @@ impl Store {
                 .values()
                 .any(|record| state.is_forgotten(record, used))
         };
-        // Called at each container's end: most leave nothing to do.
+        // This runs whenever a container ends, and usually there is nothing to do.
         if !is_due {
             return Ok(0);
         }
@@ -254,7 +252,7 @@ impl Store {
 }
 
 impl State {
-    /// Removed by force, and its last container is gone.
+    /// Returns true if the record is marked as removed and no container or hold uses it any more.
     fn is_forgotten(&self, record: &Record, used: &BTreeSet<Digest>) -> bool {
         let is_used = |v: &Variant| used.contains(&v.id) || self.pins.contains_key(&v.id);
         record.is_removed && !record.variants.iter().any(is_used)
@@ -262,8 +260,8 @@ impl State {
 }
 
 impl Inner {
-    /// Makes what was written so far durable: before a table speaks of it.
-    /// Takes no lock, as a slow card must not hold up those who only read.
+    /// Syncs the file system. Must be called before the table references new data. Takes no lock,
+    /// so that a slow disk does not block readers.
     pub(crate) fn sync(&self) -> Result<()> {
         Ok(rustix::fs::syncfs(&self.lock)?)
     }
@@ -288,8 +286,8 @@ impl Inner {
         Ok(result)
     }
 
-    /// Has the packed ones of some layers go that are folders now, although their image
-    /// is still coming: else the card would have to hold all of it twice.
+    /// Commits unpacked layers before their image is complete, so that their blob files can be
+    /// deleted. Otherwise the disk would have to hold the entire image twice.
     pub(crate) fn settle(&self, layers: &[Digest]) -> Result<()> {
         self.sync()?;
         self.commit(|table, unpacked| {
@@ -300,8 +298,8 @@ impl Inner {
         })
     }
 
-    /// Removes layers that the table has early, unless somebody still works on their
-    /// image, or another try would need them.
+    /// Removes the layers that were committed early, unless an operation still uses them or a retry
+    /// would need them.
     fn drop_early(&self, state: &mut State) -> Swept {
         let early = state.table.early.clone();
         if early.iter().all(|layer| state.pins.contains_key(layer)) {
@@ -315,18 +313,19 @@ impl Inner {
         })
     }
 
-    /// At the start: what the table does not vouch for goes.
+    /// Removes everything that the table does not reference. Runs at startup.
     fn recover(&self) -> Result<()> {
         let mut state = lock(&self.state);
-        // A folder someone removed by hand is unpacked again when needed. One that
-        // cannot be looked at is none of those: it may be all that there is.
+        // A manually deleted directory is unpacked again on demand. If its existence cannot be
+        // checked, keep the entry, because the directory may be the only copy.
         let layers = &self.layers;
         let known = state.table.layers.len();
         state
             .table
             .layers
             .retain(|chain, _| layers.path(chain).try_exists().unwrap_or(true));
-        // Before it is unpacked again: after a power cut then, half of it would count.
+        // Write the table before the layer is unpacked again, or a power failure could leave a
+        // partial layer that counts as complete.
         if state.table.layers.len() < known
             && let Err(e) = state.table.write(&self.folder)
         {
@@ -352,8 +351,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Forgets removed records that are no longer used, then sweeps. Gives
-    /// the layers (chain ids) that went, and the bytes freed.
+    /// Drops the removed records that are no longer used, then sweeps. Returns the chain IDs of the
+    /// deleted layers and the bytes freed.
     pub(crate) fn collect(&self, used: &BTreeSet<Digest>) -> Result<(Vec<Digest>, u64)> {
         let mut state = lock(&self.state);
         let mut table = state.table.clone();
@@ -366,8 +365,8 @@ impl Inner {
         Ok((swept.layers, swept.freed))
     }
 
-    /// Puts `table` in the place of the one that was, and removes what nothing in it needs
-    /// and nobody works on; of layers only those that may go.
+    /// Replaces the current table with `table`, and deletes the blobs and layers that are neither
+    /// referenced nor pinned. Layers are deleted only if `may_go` allows it.
     fn sweep(
         &self,
         state: &mut State,
@@ -380,7 +379,7 @@ impl Inner {
         };
         let pinned = state.pins.keys().copied();
         let keep: BTreeSet<Digest> = table.kept().into_iter().chain(pinned).collect();
-        // Some are still of use to make a blob again that others need.
+        // Keep the layers that are the only source of a blob that is still needed.
         let husks = &self.blobs.husks;
         let borne = husks.needed(&table.layers, &keep, &stays)?;
         let gone: Vec<(Digest, u64)> = table
@@ -395,7 +394,7 @@ impl Inner {
         let layers = &table.layers;
         table.early.retain(|chain| layers.contains_key(chain));
         if table != state.table {
-            // The table first: what it mentions must be there at every moment.
+            // Write the table first, because everything that it references must exist at all times.
             table.write(&self.folder)?;
             state.table = table;
         }
@@ -415,8 +414,8 @@ impl Inner {
     }
 }
 
-/// The one who had it may be about to end: an upgrade starts the new agent
-/// while the old one still goes.
+/// Locks the store, retrying briefly. During an upgrade, the new agent starts while the old one is
+/// still exiting.
 fn take_lock(lock: &File) -> Result<()> {
     for attempt in 0.. {
         match rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive) {
@@ -428,7 +427,7 @@ fn take_lock(lock: &File) -> Result<()> {
     Ok(())
 }
 
-/// Puts an image's layers that are unpacked and synced into the table.
+/// Records an image's unpacked and synced layers in the table.
 pub(crate) fn note_layers(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, chain: &[Digest]) {
     for layer in chain {
         if let Some(size) = unpacked.get(layer) {
@@ -438,12 +437,13 @@ pub(crate) fn note_layers(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, c
     }
 }
 
-/// A panic elsewhere does not make the state wrong: it is changed whole.
+/// Locks a mutex, ignoring poisoning. The state is replaced atomically, so a panic cannot leave it
+/// inconsistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Unix seconds, for people only: nothing is decided by it.
+/// Returns the time in Unix seconds. It is for display only, and no decision depends on it.
 pub(crate) fn now() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| {

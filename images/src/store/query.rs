@@ -1,5 +1,4 @@
-//! Questions to the store: which image a name means, what there is, how it
-//! was made, what it takes. Nothing here changes anything.
+//! Read-only queries of the store: name resolution, listing, history and disk usage.
 
 use crate::{
     config::ImageConfig,
@@ -15,19 +14,18 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Something a name led to.
+/// The result of looking up an image reference.
 pub(crate) struct Found {
     pub(crate) record: Record,
-    /// The variant the name itself says (by id or manifest digest).
+    /// The specific variant, if the reference is an image ID or a manifest digest.
     pub(crate) variant: Option<Variant>,
-    /// It was found by (the start of) its id, not by a name.
+    /// True if it was found by ID or ID prefix rather than by name.
     pub(crate) by_id: bool,
 }
 
 impl Store {
-    /// Finds an image by name, `name@digest`, id or the start of an id; of
-    /// several variants the one for `platform`, or the best for this machine,
-    /// or, as Docker does, any there is.
+    /// Finds an image by name, `name@digest`, ID or ID prefix. Selects the variant for `platform`.
+    /// Without one, selects the best for this node or, as Docker does, any variant.
     pub fn resolve(&self, name: &str, platform: Option<&Platform>) -> Result<Image> {
         let state = lock(&self.inner.state);
         let found = find(&state.table, name)?;
@@ -42,8 +40,8 @@ impl Store {
         self.image(&state.table, &found.record, &variant)
     }
 
-    /// Whether containers can be made of an image. If the card has lost a layer, they
-    /// cannot until it comes again.
+    /// Returns true if containers can be created from the image. Returns false if a layer is lost
+    /// from the disk and must be fetched again.
     #[must_use]
     pub fn is_whole(&self, image: &Image) -> bool {
         let state = lock(&self.inner.state);
@@ -63,7 +61,7 @@ impl Store {
         layers.all(|(layer, is_lost)| !is_lost || blobs.size(&layer.digest).is_some())
     }
 
-    /// All images, the newest first; those with several names once.
+    /// Lists all images, newest first. An image with several names appears once.
     pub fn list(&self) -> Result<Vec<Summary>> {
         let state = lock(&self.inner.state);
         let mut images: BTreeMap<Digest, Image> = BTreeMap::new();
@@ -107,13 +105,13 @@ impl Store {
         Ok(all)
     }
 
-    /// How many images there are.
+    /// Returns the number of images.
     #[must_use]
     pub fn count(&self) -> usize {
         self.ids().len()
     }
 
-    /// The ids of all images, from the tables alone.
+    /// Returns the IDs of all images, without reading any blobs.
     #[must_use]
     pub fn ids(&self) -> BTreeSet<Digest> {
         let state = lock(&self.inner.state);
@@ -126,7 +124,7 @@ impl Store {
         ids.collect()
     }
 
-    /// How an image came to be, newest step first.
+    /// Returns an image's build history, newest step first.
     pub fn history(&self, name: &str, platform: Option<&Platform>) -> Result<Vec<LayerStep>> {
         let image = self.resolve(name, platform)?;
         let state = lock(&self.inner.state);
@@ -167,8 +165,8 @@ impl Store {
         Ok(steps)
     }
 
-    /// What a registry would tell of the name, told from here: of an index also
-    /// the platforms whose variants are elsewhere, as other nodes may run them.
+    /// Returns the distribution info for a name from local data, as a registry would. For an index,
+    /// it includes platforms that are not stored locally, because other nodes may run them.
     pub fn distribution(&self, name: &str) -> Result<Distribution> {
         let record = {
             let state = lock(&self.inner.state);
@@ -197,7 +195,7 @@ impl Store {
         })
     }
 
-    /// What the store takes on disk.
+    /// Returns the store's disk usage.
     pub fn disk_usage(&self) -> Result<Usage> {
         let images = self.list()?;
         Ok(Usage {
@@ -207,15 +205,15 @@ impl Store {
         })
     }
 
-    /// Bytes of all unpacked layers, each once.
+    /// Returns the total bytes of the unpacked layers, counting shared ones once.
     pub(super) fn layers_size(&self) -> u64 {
         lock(&self.inner.state).table.layers.values().sum()
     }
 
-    /// The names that one repository has here.
+    /// Returns the local tags of a repository.
     ///
     /// # Errors
-    /// It has none.
+    /// Fails if there are none.
     pub fn names(&self, repository: &Reference) -> Result<Vec<Reference>> {
         let state = lock(&self.inner.state);
         let names = state.table.tags.keys();
@@ -232,8 +230,8 @@ impl Store {
         }
     }
 
-    /// Everything known of one variant of one record. Its names are those of
-    /// all records with the same image in them.
+    /// Builds the `Image` for one variant of a record. It gets the tags of all records that contain
+    /// the same image ID.
     pub(crate) fn image(&self, table: &Table, record: &Record, variant: &Variant) -> Result<Image> {
         let config = ImageConfig::parse(&self.inner.blobs.document(&variant.id)?)
             .map_err(|e| e.within(variant.id))?;
@@ -281,7 +279,7 @@ impl Store {
 }
 
 impl Inner {
-    /// An image's layers as its manifest says them, each with what is here of it.
+    /// Returns a variant's layers as pairs of the original descriptor and the locally stored one.
     pub(crate) fn layers_of(&self, variant: &Variant) -> Vec<(Descriptor, Descriptor)> {
         let layers = |manifest: Digest| {
             let text = self.blobs.document(&manifest);
@@ -294,7 +292,7 @@ impl Inner {
         both.zip(layers(variant.manifest)).collect()
     }
 
-    /// A layer of which only what was in it came, and that.
+    /// Returns the original and the stored descriptor of a layer that is stored only uncompressed.
     pub(crate) fn content_of(&self, layer: &Digest) -> Option<(Descriptor, Descriptor)> {
         let variants: Vec<Variant> = {
             let state = lock(&self.state);
@@ -312,7 +310,7 @@ fn has(record: &Record, id: &Digest) -> bool {
     !record.is_removed && record.variants.iter().any(|variant| variant.id == *id)
 }
 
-/// The variant for `wanted`; without a wish the best for this machine, else
+/// Returns the best variant for `wanted`. Without `wanted`, returns the best for this node, or else
 /// the first.
 pub(crate) fn choose<'a>(record: &'a Record, wanted: Option<&Platform>) -> Option<&'a Variant> {
     let best = |platform: &Platform| {
@@ -330,7 +328,7 @@ pub(crate) fn choose<'a>(record: &'a Record, wanted: Option<&Platform>) -> Optio
     }
 }
 
-/// By exact image id, also among the removed but used.
+/// Finds an image by its exact ID, including removed images that are still in use.
 pub(crate) fn find_id(table: &Table, id: &Digest) -> Option<(Record, Variant)> {
     let mut records: Vec<&Record> = table.records.values().collect();
     records.sort_by_key(|record| record.is_removed);
@@ -340,12 +338,12 @@ pub(crate) fn find_id(table: &Table, id: &Digest) -> Option<(Record, Variant)> {
     })
 }
 
-/// The image id that stands for a target in `docker images`.
+/// Returns the image ID that `docker images` shows for a target.
 pub(crate) fn id_of(table: &Table, target: &Digest) -> Option<Digest> {
     choose(table.records.get(target)?, None).map(|variant| variant.id)
 }
 
-/// Docker's order: a whole id or digest, a name, the start of an id.
+/// Looks up a reference in Docker's order: full ID or digest, then name, then ID prefix.
 pub(crate) fn find(table: &Table, name: &str) -> Result<Found> {
     let exact = name.strip_prefix("sha256:").unwrap_or(name);
     if let Ok(digest) = Digest::from_hex(exact) {
@@ -359,7 +357,7 @@ pub(crate) fn find(table: &Table, name: &str) -> Result<Found> {
     let reference = name.parse::<Reference>();
     if let Ok(reference) = &reference {
         let by_name = match &reference.digest {
-            // The digest says it all: a tag beside it may have moved on.
+            // The digest takes precedence, because the tag may have moved.
             Some(digest) => by_digest(table, digest),
             None => {
                 let tagged = table.tags.get(&reference.clone().tagged().to_string());

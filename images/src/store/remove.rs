@@ -1,6 +1,6 @@
-//! Taking names and images away, by Docker's rules: the last name takes the
-//! image with it, a container's use is a conflict, and force goes as far as a
-//! stopped container's image but not a running one's.
+//! Removes tags and images by Docker's rules. Removing the last tag removes the image. An image
+//! that a container uses is a conflict, which force overrides for a stopped container but not for a
+//! running one.
 
 use crate::{
     digest::Digest,
@@ -15,7 +15,7 @@ use crate::{
 use std::collections::BTreeSet;
 
 impl Store {
-    /// Takes a name away, and the image when that was its last one.
+    /// Removes a tag, and also the image if it was the last one.
     pub fn remove(&self, name: &str, force: bool, uses: &[Use]) -> Result<Vec<Removed>> {
         let mut removed = Vec::new();
         self.inner.commit(|table, _| {
@@ -37,8 +37,8 @@ impl Store {
         Ok(removed)
     }
 
-    /// Removes unused images: those without a name, or with `all` every one
-    /// that no container uses; `keep` spares further ones.
+    /// Removes the untagged images that no container uses, or with `all` the tagged ones too.
+    /// Images for which `keep` returns true are skipped.
     pub fn prune(&self, all: bool, uses: &[Use], keep: &dyn Fn(&Image) -> bool) -> Result<Pruned> {
         let used = used(uses);
         let mut removed = Vec::new();
@@ -57,7 +57,7 @@ impl Store {
                 delete(table, &image.id, &mut removed);
             })?;
         }
-        // What is left of what was cut off is of no use either.
+        // Also delete the leftovers of interrupted transfers.
         self.inner.commit(|table, _| table.arrived.clear())?;
         self.inner.downloads.clear(&|_| false);
         self.inner.arrivals.clear(&|_| false);
@@ -72,7 +72,7 @@ impl Store {
         );
         Ok(Pruned {
             removed,
-            // As `system df` counts: what it called reclaimable.
+            // Count layers only, to match what `system df` reports as reclaimable.
             reclaimed: before.saturating_sub(self.layers_size()),
         })
     }
@@ -117,7 +117,7 @@ fn remove_one(
     }
     let reference: Reference = name.parse()?;
     match &reference.digest {
-        // A digest is no tag of its own here: it names whatever has it.
+        // Digest references are not stored as tags, so remove all tags of the image.
         Some(_) => untag_all(table, &id, removed),
         None => {
             let reference = reference.tagged();
@@ -127,14 +127,15 @@ fn remove_one(
     if !names_of(table, &id).is_empty() {
         return Ok(());
     }
-    // A running container keeps its image, now without a name.
+    // An image that a running container uses stays, untagged.
     if check(&id, force, uses, 0).is_ok() {
         delete(table, &id, removed);
     }
     Ok(())
 }
 
-/// Docker's conflicts on deleting an image, the hard ones first.
+/// Checks for Docker's conflicts on deleting an image, starting with those that force cannot
+/// override.
 fn check(id: &Digest, force: bool, uses: &[Use], names: usize) -> Result<()> {
     let conflict = |how: &str, why: String| {
         Err(Error::conflict(format!(
@@ -169,13 +170,13 @@ fn check(id: &Digest, force: bool, uses: &[Use], names: usize) -> Result<()> {
     }
 }
 
-/// At most one name, or all in one repository with one tag: Docker then takes
-/// an id to mean the name too.
+/// Returns true if the image has at most one name. Docker then removes the name too when deleting
+/// by ID.
 fn is_single_reference(names: &[String]) -> bool {
     names.len() <= 1
 }
 
-/// Canonical names that lead to an image, through any record.
+/// Returns the canonical tags that refer to an image ID through any record.
 fn names_of(table: &Table, id: &Digest) -> Vec<String> {
     let leads = |target: &Digest| {
         let record = table.records.get(target);
@@ -195,7 +196,8 @@ fn untag_all(table: &mut Table, id: &Digest, removed: &mut Vec<Removed>) {
     }
 }
 
-/// Also tells the `name@digest` that goes with the last tag of a repository.
+/// Removes a tag. If it was the image's last tag in its repository, also reports `name@digest` as
+/// untagged.
 fn untag(table: &mut Table, name: &str, removed: &mut Vec<Removed>) {
     let Some(tagged) = table.tags.remove(name) else {
         return;
@@ -214,7 +216,7 @@ fn untag(table: &mut Table, name: &str, removed: &mut Vec<Removed>) {
     }
 }
 
-/// Marks every record of the image as removed; what nobody uses is swept.
+/// Marks every record of the image as removed. A later sweep deletes the unused ones.
 fn delete(table: &mut Table, id: &Digest, removed: &mut Vec<Removed>) {
     let mut was_there = false;
     for record in table

@@ -1,7 +1,6 @@
-//! A table in place of one that the card forgot: the one before it, completed
-//! by what the blobs say of themselves. What only the last change said is lost:
-//! a name, or that an image was removed. No image is, and no layer from under a
-//! container.
+//! Rebuilds a lost or corrupt `table.json` from the previous copy and the manifests in the blob
+//! store. Only the last tag change or removal can be lost, never an image or a layer that a
+//! container uses.
 
 use crate::{
     config::ImageConfig,
@@ -16,16 +15,16 @@ use crate::{
 };
 use std::{collections::BTreeSet, fs, path::Path};
 
-/// Completes the table before the lost one.
+/// Updates the previous copy of the table to match the blobs and layers on disk.
 pub(super) fn complete(table: &mut Table, blobs: &Blobs, layers: &Layers) {
-    // Nobody knows whether the folder of what is still packed reached the disk.
+    // If the blob file still exists, its unpacked directory may not have been synced to disk.
     blobs.husks.remove(|blob, _| blobs.husks.is_packed(blob));
     let is_here = |digest: &Digest| blobs.size(digest).is_some();
     table
         .records
         .retain(|_, record| record.blobs.iter().all(is_here));
     table.arrived.retain(is_here);
-    // Their image may have come with the last change, and have containers by now.
+    // The lost change may have completed their image, which may have containers by now.
     table.early.clear();
     let known = table.blobs();
     for digest in blobs.all() {
@@ -49,7 +48,7 @@ pub(super) fn complete(table: &mut Table, blobs: &Blobs, layers: &Layers) {
     }
 }
 
-/// The image whose manifest a blob is, if it is one and all of it is here.
+/// Builds a record from a blob, if it is a manifest whose config and layers are all present.
 fn image(blobs: &Blobs, digest: Digest) -> Option<Record> {
     let size = blobs.size(&digest)?;
     if size > DOCUMENT_BYTES_MAX {
@@ -67,7 +66,7 @@ fn image(blobs: &Blobs, digest: Digest) -> Option<Record> {
             .iter()
             .all(|layer| blobs.size(&layer.digest) == Some(layer.size));
     let platform = config.platform();
-    // BuildKit's attestations look like images for no platform.
+    // BuildKit's attestations look like images with an unknown platform.
     if !is_whole || platform.os == "unknown" {
         return None;
     }
@@ -93,7 +92,7 @@ fn image(blobs: &Blobs, digest: Digest) -> Option<Record> {
     })
 }
 
-/// Bytes of a layer's files and links.
+/// Returns the total size in bytes of a layer's files and links.
 fn bytes(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {

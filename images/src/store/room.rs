@@ -1,7 +1,7 @@
-//! Room on the card. Above a mark, images that came by themselves and that
-//! nobody uses go, the longest unused first; what a person brought stays. What
-//! was left for another try of a transfer goes where something else would not
-//! fit; what cannot fit at all is refused before any of it comes.
+//! Disk space management. Above a usage threshold, unused images that were fetched automatically
+//! for tasks are evicted, least recently used first. Images that a user pulled or loaded are never
+//! evicted. Leftovers of interrupted transfers are deleted when their space is needed. An image
+//! that cannot fit is rejected before it is downloaded.
 
 use crate::{
     digest::Digest,
@@ -16,33 +16,33 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Most layers are packed to half their size; as a folder none is smaller.
+/// Estimated ratio of unpacked to compressed size. Most layers compress to half their size, and
+/// none shrinks when unpacked.
 const UNPACKED: u64 = 2;
-/// Images that are named to who has to make room.
+/// Maximum number of unused images listed in a "no space left" error.
 const NAMED_MAX: usize = 3;
 
-/// Who uses images here.
+/// The current users of images on this node.
 #[derive(Clone, Debug, Default)]
 pub struct InUse {
     /// Image ids of all containers.
     pub images: BTreeSet<Digest>,
-    /// Who is not to lose the image before its present one.
+    /// Users whose previous image must be kept, as well as their current one.
     pub users: BTreeSet<String>,
 }
 
-/// When and for whom room is made.
+/// The image GC policy.
 pub(super) struct Keeper {
-    /// Percent of the card in use.
+    /// Disk usage threshold in percent.
     mark: u8,
     in_use: Box<dyn Fn() -> InUse + Send + Sync>,
     is_missed: Box<dyn Fn(Digest) -> bool + Send + Sync>,
 }
 
 impl Store {
-    /// Has images go by themselves once more than `mark` percent of the card
-    /// are in use; the first word counts. Without it none ever does. `is_missed`
-    /// says of an image, by what its tags point to, whether it has to stay although
-    /// nobody here uses it; it may take its time.
+    /// Enables automatic eviction when more than `mark` percent of the disk is used. Only the first
+    /// call has an effect, and without one no image is evicted. `is_missed` gets an image's target
+    /// digest and returns true if it must stay although it is unused on this node. It may block.
     pub fn keep_below(
         &self,
         mark: u8,
@@ -56,15 +56,14 @@ impl Store {
         });
     }
 
-    /// Remembers that a container is made of an image, and whose: `user` is who
-    /// may go back to the image that it had before.
+    /// Records that a container was created from `image`. `user` identifies the container's owner,
+    /// which may roll back to its previous image.
     pub fn note_use(&self, image: &Digest, user: &str) {
         lock(&self.inner.state).table.history.note(*image, user);
     }
 
-    /// Says of an image, by what its tags point to, that it came by itself, as
-    /// a task needed it: so it may go by itself, too. Not for what a person
-    /// has brought.
+    /// Marks the image `target` as fetched automatically for a task, which makes it evictable. Must
+    /// not be called for images that a user pulled or loaded.
     pub fn came_by_itself(&self, target: &Digest) -> Result<()> {
         self.inner.commit(|table, _| {
             if let Some(record) = table.records.get_mut(target) {
@@ -73,15 +72,15 @@ impl Store {
         })
     }
 
-    /// Whether an image, by what its tags point to, came for a task from the registry
-    /// that the name says; `None`: it is not here.
+    /// Returns whether the image `target` was fetched for a task from the registry in `name`, or
+    /// `None` if it is not in the store.
     #[must_use]
     pub fn is_cached(&self, target: &Digest, name: &Reference) -> Option<bool> {
         let state = lock(&self.inner.state);
         Some(state.table.records.get(target)?.is_cached_of(name))
     }
 
-    /// Says of one that another node gave that it is of that registry.
+    /// Records that an image received from another node originates from the repository in `name`.
     pub fn note_registry(&self, target: &Digest, name: &Reference) -> Result<()> {
         self.inner.commit(|table, _| {
             if let Some(record) = table.records.get_mut(target) {
@@ -90,8 +89,8 @@ impl Store {
         })
     }
 
-    /// As [`Store::came_by_itself`], of one from the registry that the name says. The
-    /// name's tag leads to it from now on, unless a person's image has that.
+    /// Like [`Store::came_by_itself`], for an image pulled from the registry in `name`. Also moves
+    /// the tag to it, unless the tag is on an image that a user pulled or loaded.
     pub fn came_from_registry(&self, target: &Digest, name: &Reference) -> Result<()> {
         let tag = Reference {
             digest: None,
@@ -111,8 +110,7 @@ impl Store {
         })
     }
 
-    /// Whether an image is here, by what its tags point to, and a person has
-    /// brought it.
+    /// Returns true if the image `target` is in the store and a user pulled or loaded it.
     #[must_use]
     pub fn was_brought(&self, target: &Digest) -> bool {
         let state = lock(&self.inner.state);
@@ -120,35 +118,34 @@ impl Store {
         record.is_some_and(|record| !record.is_removed && !record.came_by_itself)
     }
 
-    /// Makes room if the card is fuller than it should be; gives the bytes of
-    /// what went.
+    /// Evicts images if disk usage is above the threshold. Returns the bytes freed.
     pub fn tidy(&self) -> Result<u64> {
         self.inner.make_room(0)
     }
 }
 
-/// Bytes of the file system that the store is on, as `df` counts them.
+/// Size and free space of the store's file system, in bytes, as `df` counts them.
 struct Card {
     size: u64,
     free: u64,
-    /// Percent of its inodes that are taken: small files use these up first.
+    /// Inode usage in percent. Many small files exhaust the inodes first.
     files: u64,
 }
 
-/// For so long a layer is taken to be as large as it turned out: the card may have
-/// been filled by another meanwhile.
+/// How long a layer's increased size estimate applies. It expires because something else may have
+/// filled the disk at the time.
 const REMEMBERED: Duration = Duration::from_secs(3600);
 
 impl Inner {
-    /// A full card stops more than an image: what cannot fit is refused early,
-    /// after what may go has gone. `coming`: bytes of layers that are to come;
-    /// `packed`: what they need beside that to become folders.
+    /// Evicts what it can, then fails if the layers still do not fit. Failing early matters because
+    /// a full disk breaks more than images. `coming` is the bytes to download, and `packed` the
+    /// additional bytes needed to unpack them.
     pub(crate) fn check_room(&self, coming: u64, packed: u64) -> Result<()> {
         let needed = coming.saturating_add(packed);
         if needed == 0 {
             return Ok(());
         }
-        // For what no card of this size could hold nothing else has to go.
+        // Evict nothing if the layers would not fit even on an empty disk.
         if needed <= self.card()?.size {
             self.make_room(coming.saturating_add(packed.saturating_mul(UNPACKED)))?;
             if needed > self.card()?.free {
@@ -169,14 +166,15 @@ impl Inner {
         )))
     }
 
-    /// Whether so many bytes fit, and nothing has to go for them.
+    /// Returns true if `needed` bytes fit without evicting anything.
     pub(crate) fn has_room(&self, needed: u64) -> bool {
         self.card().is_ok_and(|card| needed <= card.free)
     }
 
-    /// Bytes that an image's packed layers need to become folders, beside what is or will
-    /// be here of them: compressed ones stay, of plain ones each goes before the next
-    /// becomes one, unless it is here only as another image's folder.
+    /// Estimates the bytes needed to unpack an image's layers, in addition to their blobs.
+    /// Compressed blobs are kept, so their layers add up. Each uncompressed blob is deleted before
+    /// the next is unpacked, so only the largest counts, except for blobs that exist only as
+    /// another image's directory.
     pub(crate) fn packed(&self, layers: &[Descriptor], diff_ids: &[Digest]) -> u64 {
         let chain = chain_ids(diff_ids);
         let state = lock(&self.state);
@@ -200,14 +198,14 @@ impl Inner {
         staying.saturating_add(largest)
     }
 
-    /// Bytes that are free.
+    /// Returns the free disk space in bytes.
     pub(crate) fn free(&self) -> Result<u64> {
         Ok(self.card()?.free)
     }
 
-    /// A layer filled the card, though `spare` bytes more were free than its image was
-    /// thought to need. A task tries again and again: from now on that is refused
-    /// before anything is written.
+    /// Records that unpacking `layer` filled the disk, although there were `spare` bytes more than
+    /// estimated. Tasks retry repeatedly, and this makes further attempts fail before they write
+    /// anything.
     pub(crate) fn outgrew(&self, layer: &Descriptor, spare: u64) {
         let outgrown = &mut lock(&self.state).outgrown;
         outgrown.retain(|_, (_, at)| at.elapsed() < REMEMBERED);
@@ -225,15 +223,14 @@ impl Inner {
         Ok(Card {
             size: bytes(used.saturating_add(at.f_bavail)),
             free: bytes(at.f_bavail),
-            // Some file systems have no such limit, and say 0.
+            // Some file systems have no inode limit and report 0.
             files: (at.f_files.saturating_sub(at.f_ffree).saturating_mul(100))
                 .checked_div(at.f_files)
                 .unwrap_or(0),
         })
     }
 
-    /// Throws away what is here of layers that were cut off on their way from a
-    /// client, but for what another one goes on with.
+    /// Deletes partial layer uploads from clients, except those that another upload is resuming.
     pub(crate) fn drop_arrivals(&self) {
         let state = lock(&self.state);
         self.arrivals
@@ -261,7 +258,7 @@ impl Inner {
                 missed.insert(target);
                 continue;
             }
-            // Somebody may have begun to use it meanwhile.
+            // Check again, because a container may have started to use the image meanwhile.
             let in_use = (keeper.in_use)();
             let Some(name) = self.let_go(target, &in_use, &missed)? else {
                 continue;
@@ -271,10 +268,9 @@ impl Inner {
         }
     }
 
-    /// Throws away what is here of images that did not come whole, but for what
-    /// somebody works on.
+    /// Deletes the leftovers of incomplete images, except those that an operation has pinned.
     fn drop_leftovers(&self) -> Result<()> {
-        // Who goes on with any of it pins it first, and waits for this lock.
+        // An operation that resumes a transfer pins its blobs first, which waits for this lock.
         let mut state = lock(&self.state);
         let is_used = |blob: &Digest| state.pins.contains_key(blob);
         let mut freed = self.downloads.clear(&is_used)
@@ -289,7 +285,7 @@ impl Inner {
             let left = before.iter().filter(|layer| !kept.contains(layer));
             freed += left.map(|layer| self.blobs.remove(layer)).sum::<u64>();
         }
-        // Some of it may have been folders already.
+        // Some of their layers may have been unpacked already.
         let early = self.drop_early(&mut state);
         drop(state);
         freed += early.freed;
@@ -300,7 +296,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Forgets an image if it is still the first to go; gives what to call it.
+    /// Removes `target` from the table if it is still the first eviction candidate. Returns its
+    /// names or digest, for logging.
     fn let_go(
         &self,
         target: Digest,
@@ -323,7 +320,7 @@ impl Inner {
         }))
     }
 
-    /// Names of the largest images that no container uses.
+    /// Returns the names of the largest images that no container uses.
     fn unused(&self) -> Vec<String> {
         let in_use = self.keeper.get().map(|keeper| (keeper.in_use)());
         let in_use = in_use.unwrap_or_default().images;
@@ -345,8 +342,8 @@ impl Inner {
     }
 }
 
-/// Of what came by itself and nobody needs or misses: first what no service here
-/// had, then the longest unused.
+/// Picks the next image to evict among the automatically fetched ones that are unused and not in
+/// `missed`. Images that no local service has used come first, then the least recently used.
 fn first_to_go(state: &State, in_use: &InUse, missed: &BTreeSet<Digest>) -> Option<Digest> {
     let history = &state.table.history;
     let [needed, had] = history.images_of(&in_use.users);
