@@ -1,7 +1,8 @@
-//! The spine's leader half: what each node is told, and what they report.
+//! The leader's part of the engine: sends assignments and bulletins to the nodes and processes
+//! their reports.
 //!
-//! **Invariant:** a status is believed from its owner only. Everything here is
-//! begun anew with each lead, so that nothing of an old one is trusted.
+//! Invariant: a task status is accepted only from the node that owns the assignment. All state here
+//! is rebuilt for each leadership, so nothing from an earlier one is trusted.
 
 use super::*;
 use crate::assign::{Concerned, assignments, bulletin};
@@ -13,87 +14,85 @@ use crate::skew::Skew;
 use crate::tell::{Lack, Told};
 use crate::wire::{Assign, Bulletin, Report, Reported};
 
-/// What a leader knows that is not in the tables.
+/// The leader's in-memory state, which is not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Lead {
     pub(super) term: u64,
     pub(super) told: Told,
-    /// Which nodes are there, as planning needs it.
+    /// Node liveness, in the form that the planner uses.
     pub(super) reaches: Reaches,
     pub(super) planner: Planner,
-    /// What tasks use, of services that scale by themselves.
+    /// Resource usage of the tasks of autoscaled services.
     pub(super) usage: BTreeMap<AssignmentId, TaskLoad>,
-    /// What nodes say of themselves.
+    /// The description that each node has reported.
     pub(super) described: BTreeMap<NodeId, NodeDescription>,
-    /// What their certificates say. Only who has reported is in here.
+    /// The role in each node's certificate. Contains only nodes that have reported.
     pub(super) certified: BTreeMap<NodeId, NodeRole>,
     /// Each node's state as it was last logged.
     pub(super) logged: BTreeMap<NodeId, NodeState>,
-    /// How nodes came back, until that is logged.
+    /// How each node returned from an outage, kept until it is logged.
     pub(super) returns: BTreeMap<NodeId, Return>,
     skews: BTreeMap<NodeId, Skew>,
-    /// How often each was heard lately.
+    /// Each node's recent report count, for rate limiting.
     heard: BTreeMap<NodeId, Tally>,
-    /// Of whom `reaches` may not say what is so.
+    /// Nodes whose entry in `reaches` may be out of date.
     pub(super) unreached: Touched,
-    /// Whose address may not be what the tables say.
+    /// Nodes whose address may differ from the one in the cluster state.
     pub(super) unaddressed: Touched,
-    /// Planning waits so long for nodes that are not heard of yet.
+    /// Until this time, planning waits for nodes that have not reported yet.
     plan_after: Millis,
-    /// Managers that go on purpose.
+    /// Managers that have announced that they are leaving.
     pub(super) leaving: BTreeSet<NodeId>,
-    /// What all nodes are told, term apart, and what each is told to be, with
-    /// its addresses.
+    /// The part of the bulletin that all nodes share, without the term. `each` holds every node's
+    /// own role and addresses.
     common: Bulletin,
     each: BTreeMap<NodeId, (NodeRole, Vec<Address>)>,
     /// The directory in `common` lacks changes of services or networks.
     is_directory_stale: bool,
-    /// Such changes alone do not rebuild it before then.
+    /// Such changes alone do not trigger a rebuild of the directory before this time.
     directory_rests_until: Millis,
 }
 
-/// Rebuilding the directory and the routes costs time for each service, so a burst
-/// of changes is batched: the pause after a rebuild is 1 ms for so many services and
-/// networks.
+/// Number of services and networks per 1 ms of pause after a directory rebuild. Rebuilding the
+/// directory and the routes takes time per service, so the pause batches a burst of changes.
 const ENTRIES_PER_REST_MS: usize = 4;
-/// A swarm with no more entries never pauses.
+/// A swarm with at most this many directory entries never pauses.
 const UNBATCHED_ENTRIES: usize = 16;
-/// The longest such pause, in ms.
+/// Maximum pause after a directory rebuild, in ms.
 const DIRECTORY_REST_MS_MAX: u64 = 1_000;
 
-/// How long a new leader waits to hear of every node before it plans, in
-/// milliseconds: a round trip and a handshake over a slow net.
+/// How long a new leader waits for every node to report before it plans, in milliseconds. Covers a
+/// handshake and a round trip on a slow network.
 const FAIR_MS: u64 = 1_000;
-/// What a node may say of itself, in bytes: it goes into the log. Plugins,
-/// labels and certificates take some three thousand.
+/// Maximum size of a node description, which is written to the Raft log. Plugins, labels and
+/// certificates take about 3,000 bytes.
 const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
-/// What is kept of the words of one attempt: the longest of the runtime's errors
-/// have some hundred bytes.
+/// Maximum length of an attempt's status message and of its error. The runtime's longest errors
+/// have a few hundred bytes.
 const WORDS_BYTES_MAX: usize = 2 << 10;
-/// What is kept of all attempts of an assignment, in bytes, the latest first: it
-/// stays in the leader's memory, and a report may have sixteen megabytes.
+/// Maximum size of the attempts kept per assignment, newest first. They stay in the leader's
+/// memory, and a report can be 16 MB.
 const SEEN_BYTES_MAX: usize = 256 << 10;
 
-/// Reports of one node that are taken in within a second; the excess is not,
-/// and not acknowledged either, so that an honest node says it again. Such a
-/// node waits for one answer after the other and has some two hundred things
-/// to say while it starts fifty containers.
+/// Maximum reports accepted per node and second. Further ones are not acknowledged, so the node
+/// resends them. A correct node waits for each acknowledgement and sends about 200 reports while it
+/// starts 50 containers.
 const REPORTS_MAX: u32 = 500;
 const SECOND_MS: u64 = 1_000;
 
-/// The reports of one node within a second.
+/// Counts one node's reports in the current second.
 #[derive(Debug, Default)]
 struct Tally {
     since: Millis,
     reports: u32,
-    /// The number of the latest.
+    /// The sequence number of the latest report.
     number: u64,
-    /// It is said once.
+    /// The rate limit warning was already logged.
     is_warned: bool,
 }
 
 impl Tally {
-    /// Whether one more is taken in.
+    /// Counts a report. Returns false if it is out of order or over the rate limit.
     fn takes(&mut self, now: Millis, node: &NodeId, number: u64) -> bool {
         if is_overtaken(number, self.number) {
             return false;
@@ -135,14 +134,14 @@ impl Lead {
             .then_some(self.directory_rests_until)
     }
 
-    /// Those may be elsewhere, or not there.
+    /// Marks the liveness and address of `nodes` as possibly changed.
     pub(super) fn touch(&mut self, nodes: &Touched) {
         self.unreached.add(nodes);
         self.unaddressed.add(nodes);
     }
 
-    /// Brings up to date for planning who is there; `untaken` says what a node
-    /// that is lost never got.
+    /// Updates the planner's view of node liveness. `untaken` returns the assignments that a lost
+    /// node never received.
     pub(super) fn look_at(
         &mut self,
         now: Millis,
@@ -175,7 +174,8 @@ impl Lead {
         }
     }
 
-    /// A node has its assignment of that log index: what ended before is over there.
+    /// Records that a node has applied its assignments as of log index `generation`, which confirms
+    /// the assignments that ended before it.
     fn note_generation(&mut self, state: &State, node: &NodeId, generation: u64) {
         let before = self.reaches.note_generation(node, generation);
         if generation > before {
@@ -186,7 +186,7 @@ impl Lead {
         }
     }
 
-    /// It is no node of the cluster any more.
+    /// Drops all state for a node that was removed from the cluster.
     fn forget(&mut self, node: &NodeId) {
         self.each.remove(node);
         self.told.remove(node);
@@ -198,7 +198,7 @@ impl Lead {
         self.returns.remove(node);
     }
 
-    /// A node says that of itself.
+    /// Records a node's description and notifies the planner if it changed.
     pub(super) fn describe(&mut self, node: &NodeId, about: &NodeDescription) {
         if self.described.get(node) != Some(about) {
             self.described.insert(node.clone(), about.clone());
@@ -208,7 +208,8 @@ impl Lead {
 }
 
 impl Engine {
-    /// Every node was heard of, or had the time to be.
+    /// Returns true if this leader may plan: it has a lease, the directory is current, and every
+    /// node has reported, is down, or has had time to report.
     pub(super) fn may_plan(&self, now: Millis) -> bool {
         // A burst of changes is planned in batches too, when the directory is rebuilt.
         let lead = self.lead().filter(|lead| !lead.is_directory_stale);
@@ -232,7 +233,7 @@ impl Engine {
     pub(super) fn leads(&self) -> bool {
         self.manager.as_ref().is_some_and(|of| of.lead.is_some())
     }
-    /// Returns whether this node leads and a quorum has answered it recently.
+    /// Returns whether this node is the leader and a quorum has responded recently.
     pub(super) fn has_lease(&self) -> bool {
         self.leads()
             && self
@@ -247,7 +248,7 @@ impl Engine {
         self.manager.as_mut()?.lead.as_mut()
     }
 
-    /// This node leads from now on.
+    /// Initializes the leader state after this node has won `term`.
     pub(super) fn begin_lead(&mut self, at: Moment, term: u64) {
         let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
             return;
@@ -271,14 +272,14 @@ impl Engine {
         if !is_alone {
             self.reach.watch(at.now);
         }
-        // What others said before was said to somebody else.
+        // Drop the task states of other nodes, which were reported to an earlier leader.
         let worker = &self.worker;
         self.seen.retain(|id, _| worker.seen(id).is_some());
         self.follow(term, &own);
         self.concern(at, &Concerned::everybody());
     }
 
-    /// Another node leads, or none.
+    /// Drops the leader state after this node has lost leadership.
     pub(super) fn end_lead(&mut self, now: Millis, effects: &mut Effects) {
         if let Some(manager) = &mut self.manager {
             if let Some(lead) = manager.lead.take() {
@@ -294,7 +295,7 @@ impl Engine {
         self.reporter.follow(None);
     }
 
-    /// The tables have changed: notes whom that concerns.
+    /// Schedules updates for the nodes that a change of the cluster state affects.
     pub(super) fn concern(&mut self, at: Moment, concerned: &Concerned) {
         let (Some(own), Some(manager)) = (self.node.clone(), &mut self.manager) else {
             return;
@@ -325,8 +326,8 @@ impl Engine {
         }
     }
 
-    /// What every node must know, or some node of itself, may be something else
-    /// now.
+    /// Updates the shared bulletin if `rebuilds` is set, and the role and addresses of the
+    /// `touched` nodes.
     fn announce(&mut self, now: Millis, own: &NodeId, touched: &Touched, rebuilds: bool) {
         let state = &self.state;
         let Some(manager) = &mut self.manager else {
@@ -352,8 +353,8 @@ impl Engine {
                 continue;
             }
             let Some(told) = told else {
-                // Nothing that it is sent arrives any more: it hears that it
-                // was removed when it connects.
+                // Messages no longer reach a removed node. It learns of its removal when it next
+                // connects.
                 lead.forget(id);
                 self.reach.forget(id);
                 continue;
@@ -370,7 +371,7 @@ impl Engine {
             lead.rebuild_bulletin(now, state);
         }
         if has_others {
-            // By which they say that they have it; the rest need not hear it.
+            // The changed nodes acknowledge this version. The others need no update.
             lead.common.version = version;
         }
         if rebuilds || touched.nodes.contains(own) {
@@ -381,8 +382,8 @@ impl Engine {
                 addresses,
                 ..lead.common.clone()
             };
-            // A node alone has the tables to start from; should they be damaged, its
-            // log is to say whether there are others.
+            // A single node restarts from the cluster state. Persist the bulletin when there are
+            // other nodes, so that the node log shows this if the cluster state is damaged.
             let names_several = |told: &Bulletin| told.managers.len() > 1;
             let named_several = self.bulletin.as_deref().is_some_and(names_several);
             let is_kept = !is_alone || named_several || names_several(&for_own);
@@ -391,7 +392,7 @@ impl Engine {
         self.greet_rows(now, touched);
     }
 
-    /// Tells nodes what they lack.
+    /// Sends pending updates to the nodes.
     pub(super) fn tell(&mut self, now: Millis, effects: &mut Effects) {
         let Some(lead) = self.lead_mut() else { return };
         for lack in lead.told.take(now) {
@@ -404,8 +405,8 @@ impl Engine {
         let Some(node) = self.state.node(&lack.node) else {
             return;
         };
-        // First what it is to be, then what it is to do: networks are told of
-        // before the tasks on them.
+        // Send the bulletin before the assignments, so that the node knows the networks before the
+        // tasks that use them.
         if lack.bulletin {
             let bulletin = Bulletin {
                 term: lead.term,
@@ -424,7 +425,7 @@ impl Engine {
         }
     }
 
-    /// A node says what it is and what is seen there.
+    /// Processes a node's report of its description and task states.
     pub(super) fn take_report(&mut self, at: Moment, from: &Peer, report: Report) {
         let (now, id) = (at.now, &from.node);
         let Some(manager) = &mut self.manager else {
@@ -486,10 +487,11 @@ impl Engine {
         self.acknowledge(from, report.number, wants_whole);
     }
 
-    /// Answers a report, which renews the leases of the node's fenced tasks.
+    /// Acknowledges a report, which renews the leases of the node's fenced tasks.
     fn acknowledge(&mut self, from: &Peer, number: u64, wants_whole: bool) {
         let id = &from.node;
-        // Else its fenced tasks would go on after others took their place.
+        // Never acknowledge without a lease or to a down node. Its fenced tasks would keep running
+        // after they were replaced.
         let leased = self.manager.as_ref().filter(|of| of.quorum.has_lease());
         let Some(manager) = leased.filter(|_| !self.reach.is_down(id)) else {
             return;
@@ -507,18 +509,18 @@ impl Engine {
         self.replies.push(Send { to, message });
     }
 
-    /// A node goes on purpose, as it says itself.
+    /// Handles a node's announcement that it is leaving.
     pub(super) fn leaves(&mut self, now: Millis, node: &NodeId) {
         let is_manager = self.state.node(node).is_some_and(|of| of.raft_id.is_some());
         if is_manager && let Some(manager) = &mut self.manager {
             if let Some(lead) = &mut manager.lead {
                 lead.leaving.insert(node.clone());
             }
-            // Its vote counts until it is put out.
+            // It still counts toward the quorum until it is removed from Raft.
             return manager.replan();
         }
         match &mut self.gossip {
-            // Its word may come late, when it has joined again.
+            // The message may arrive late, after the node has joined again.
             Some(gossip) => gossip.farewell(now, node),
             None if self.reach.leave(node) => self.reach_changed(),
             None => {}
@@ -526,8 +528,8 @@ impl Engine {
     }
 }
 
-/// What `node` was given and nobody has word of: neither did it report that to
-/// this leader, nor does it say so in its record, which comes through others.
+/// Returns the assignments of `node` that it has neither reported to this leader nor listed in its
+/// gossip record, which other nodes relay.
 pub(super) fn untaken(
     state: &State,
     seen: &BTreeMap<AssignmentId, Seen>,
@@ -543,12 +545,12 @@ pub(super) fn untaken(
     untaken.cloned().collect()
 }
 
-/// Bytes of it as the log keeps it.
+/// Returns the encoded size in bytes.
 fn weight(said: &impl serde::Serialize) -> usize {
     postcard::to_allocvec(said).map_or(usize::MAX, |bytes| bytes.len())
 }
 
-/// No more of it than an honest node says.
+/// Truncates a reported state to the size limits, which a correct node never exceeds.
 fn bounded(mut seen: Seen) -> Seen {
     let surplus = seen.attempts.len().saturating_sub(ATTEMPTS_MAX);
     seen.attempts.drain(..surplus);
@@ -570,7 +572,7 @@ fn bounded(mut seen: Seen) -> Seen {
     seen
 }
 
-/// What another node's clock said, on this node's.
+/// Converts the monotonic timestamps in `seen` from the sender's clock to this node's.
 fn rebased(mut seen: Seen, theirs: Millis, ours: Millis) -> Seen {
     let rebase = |at: Millis| match at {
         Millis(0) => at,

@@ -1,31 +1,30 @@
-//! The spine's part in autolock: what a disk is sealed with.
+//! The engine's part of autolock, which controls encryption at rest.
 //!
-//! The edge seals this node's secrets; the tables say under what, and the
-//! engine tells the edge ([`Effects::lock`]). When it seals them under another
-//! key than before it has the log written anew under another data key, too
-//! ([`Input::Rekey`]), for the one of before may have been read; it keeps the
-//! older ones until the last record under them is gone ([`Effects::rekeyed`]).
+//! The agent encrypts this node's secrets. The cluster state determines the key, and the engine
+//! passes it on in [`Effects::lock`]. When that key changes, the agent also has the Raft log
+//! rewritten under a new data key ([`Input::Rekey`]), because the old one may have been exposed. It
+//! keeps the old keys until no record uses them ([`Effects::rekeyed`]).
 //!
-//! A manager whose edge has no data key is locked: it knows of itself what its
-//! certificate says, runs what it was last told, and keeps the log as it is.
-//! **Invariant:** nothing is written to a log that was not read, unless the
-//! cluster is left.
+//! A manager whose agent has no data key is locked. It takes its identity from its certificate,
+//! runs its last assignments, and leaves the log untouched.
+//!
+//! Invariant: a log that could not be read is never written, unless the node leaves the cluster.
 
 use super::*;
 use crate::journal::Unreadable;
 use crate::seal::{LogKeys, Seal};
 
 impl Engine {
-    /// This manager waits for its data key.
+    /// Returns true while this manager waits for its data key.
     pub fn is_locked(&self) -> bool {
         self.locked.is_some()
     }
 
-    /// There are keys: the log is read that was locked, and what is written is
-    /// sealed with them from now on. Call [`Engine::step`] with `Wake` next.
+    /// Decrypts the locked log with `keys` and uses them for all further writes. Call
+    /// [`Engine::step`] with `Wake` next.
     ///
     /// # Errors
-    /// As [`Engine::new`]; then it is as locked as before.
+    /// See [`Engine::new`]. The engine then stays locked.
     pub fn unlock(&mut self, keys: &LogKeys) -> Result<(), Unreadable> {
         let Some(file) = &self.locked else {
             self.rekey(&keys.now);
@@ -37,31 +36,31 @@ impl Engine {
         Ok(())
     }
 
-    /// What the log is sealed with from now on, all of it.
+    /// Re-encrypts the entire Raft log with `key`.
     pub(super) fn rekey(&mut self, key: &LogKey) {
         let seal = Seal::new(key, &mut self.random);
         self.consensus_disk.rekey(seal);
     }
 
-    /// Tells how this node's secrets are to lie on its disk.
+    /// Emits a finished key change, and the autolock setting if it has changed.
     pub(super) fn tell_lock(&mut self, effects: &mut Effects) {
         effects.rekeyed = self.consensus_disk.take_rekeyed();
         let is_manager_to_be =
             (self.member.as_ref()).is_some_and(|member| member.role == NodeRole::Manager);
         let lock = match &self.manager {
-            // What it has not read says nothing.
+            // The setting is unknown until the log has been read.
             _ if self.locked.is_some() => return,
             Some(_) if self.state.cluster().is_none() => return,
             Some(_) => {
                 let lock = self.state.lock();
-                // Of this cluster in any case.
+                // Use at least version 1, to mark the setting as this cluster's.
                 let version = lock.version.max(1);
                 Lock {
                     version,
                     ..lock.clone()
                 }
             }
-            // It will know when it has the tables again.
+            // The setting is unknown until this node has the cluster state again.
             None if is_manager_to_be => return,
             None => Lock::default(),
         };

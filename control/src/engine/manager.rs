@@ -1,5 +1,5 @@
-//! The spine's manager half: requests and plans become proposals, one at a
-//! time, and what is agreed upon is applied.
+//! The manager's part of the engine: turns requests and plans into Raft proposals, one at a time,
+//! and applies committed entries.
 
 use super::lead::Lead;
 use super::unresolved::Unresolved;
@@ -11,46 +11,45 @@ use crate::request::{self, Context, Managers};
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
 
-/// Requests that wait for their turn; more are refused, since nobody would
-/// wait that long.
+/// Maximum number of queued requests. Further ones are rejected, because no client would wait that
+/// long.
 const REQUESTS_MAX: usize = 1024;
 
-/// How long a request waits for a leader, in milliseconds: an election takes
-/// a second and a half.
+/// How long a request waits for a leader, in milliseconds. An election takes 1.5 s.
 const HOLD_MS: u64 = 3_000;
 
-/// Changes from which a plan is likely to be followed by another. Requests go in
-/// between, so that a service that keeps the planner busy can be removed.
+/// A plan with this many changes is likely to be followed by another. Requests run in between, so
+/// that a service that keeps the planner busy can be removed.
 const LARGE_PLAN: usize = 1_000;
 
-/// Ticks slept through at once: as many as an election waits for.
+/// Maximum number of ticks to sleep through: the longest election timeout.
 const TICKS_ASLEEP_MAX: usize = *crate::consensus::ELECTION_TICKS.end();
 
-/// What an agreed proposal is answered with.
+/// The response to send when a proposal commits.
 pub(super) type Reply = Option<(Ticket, Answer)>;
 
-/// A request that waits for its turn.
+/// A queued request.
 pub(super) struct Asked {
     ticket: Ticket,
     request: Request,
     since: Millis,
 }
 
-/// A manager's part of this node.
+/// The state that a node has only while it is a manager.
 pub(super) struct Manager {
     pub(super) quorum: Quorum,
-    /// The last ready whose records are in the queue; and in the write under
-    /// way.
+    /// Number of the last ready whose records are queued. `written` is the last one in the write in
+    /// flight.
     pub(super) queued: u64,
     written: u64,
-    /// What a new cluster begins with, or one that is made of what is left.
+    /// The first proposal of a new or forced new cluster.
     pub(super) first: Option<(Ticket, Vec<Change>, Answer)>,
     pub(super) requests: VecDeque<Asked>,
-    /// The only proposal under way.
+    /// The single proposal in flight.
     pub(super) proposal: Option<(u64, Reply)>,
     pub(super) unresolved: Vec<Unresolved>,
-    /// Answers that wait for the quorum to confirm the lead, by the number of
-    /// the question; and with the index that must be applied then.
+    /// Responses that wait for a quorum to confirm leadership, by read number. They then move to
+    /// `confirmed` until their index is applied.
     pub(super) reads: BTreeMap<u64, (Ticket, Answer)>,
     pub(super) confirmed: Vec<(u64, Ticket, Answer)>,
     pub(super) is_plan_stale: bool,
@@ -58,11 +57,11 @@ pub(super) struct Manager {
     pub(super) is_requests_turn: bool,
     plan_due: Option<Millis>,
     pending: BTreeMap<ServiceId, Unplaced>,
-    /// The next tick; `None` while it is alone.
+    /// The time of the next tick. `None` while this is the only Raft member.
     pub(super) tick_due: Option<Millis>,
-    /// Who takes part may not be who should.
+    /// The Raft membership may differ from the desired one.
     pub(super) is_membership_stale: bool,
-    /// While this node leads, and what was in the log before is applied.
+    /// Set while this node is the leader and has applied the entries of earlier terms.
     pub(super) lead: Option<Lead>,
     pub(super) sightings: Sightings,
 }
@@ -96,7 +95,7 @@ impl Manager {
     }
     pub(super) fn wake(&mut self, now: Millis) {
         if self.plan_due.is_some_and(|due| due <= now) {
-            // The next plan says when again; it may have to wait for a write.
+            // The next plan sets a new deadline. It may have to wait for a write first.
             self.plan_due = None;
             self.is_plan_stale = true;
         }
@@ -110,7 +109,7 @@ impl Manager {
         let all = [self.plan_due, tick, held, unresolved];
         all.into_iter().flatten().min()
     }
-    /// Ticks that it need not wake up for. An agent that ends counts each.
+    /// Returns how many ticks may be slept through. None are while the agent is stopping.
     pub(super) fn ticks_asleep(&self, is_stopping: bool) -> u64 {
         match is_stopping {
             true => 0,
@@ -123,20 +122,20 @@ impl Manager {
     pub(super) fn is_alone(&self) -> bool {
         self.quorum.is_alone()
     }
-    /// Plans again then, if nothing happens before.
+    /// Schedules a plan for `when` at the latest.
     pub(super) fn plan_at(&mut self, when: Millis) {
         self.plan_due = self.plan_due.into_iter().chain([when]).min();
     }
-    /// Somebody else plans from now on.
+    /// Clears the planning state after the loss of leadership.
     pub(super) fn forget_plans(&mut self) {
         self.plan_due = None;
         self.pending.clear();
     }
-    /// What is queued goes into a write.
+    /// Records that the queued records are now in the write in flight.
     pub(super) fn writing(&mut self) {
         self.written = self.queued;
     }
-    /// That write is durable.
+    /// Reports to Raft that the write in flight is durable.
     pub(super) fn stored(&mut self) {
         self.quorum.stored(self.written);
         self.is_membership_stale = true;
@@ -147,15 +146,13 @@ impl Manager {
     pub(super) fn can_propose(&self) -> bool {
         self.proposal.is_none() && self.lead.is_some() && !self.quorum.is_handing_over()
     }
-    /// The term in which it leads, knowing everything that was agreed upon
-    /// before.
+    /// Returns the term if this node is the leader and has applied all earlier committed entries.
     pub(super) fn term_to_lead(&self) -> Option<u64> {
         let is_fit = self.quorum.is_leader() && self.quorum.has_caught_up();
         is_fit.then(|| self.quorum.term())
     }
 
-    /// What was proposed or asked of the quorum, and gets no answer from it
-    /// any more.
+    /// Abandons the pending proposal and reads, and returns an error for each.
     pub(super) fn give_up(&mut self) -> Vec<(Ticket, Refusal)> {
         let proposed = self.proposal.take().and_then(|(_, reply)| reply);
         let proposed = proposed.map(|(ticket, _)| (ticket, Refusal::unavailable(UNCLEAR)));
@@ -167,7 +164,7 @@ impl Manager {
         proposed.into_iter().chain(reads).collect()
     }
 
-    /// Every ticket that will get no answer any more.
+    /// Removes and returns the tickets of all pending requests.
     pub(super) fn tickets(&mut self) -> Vec<Ticket> {
         let given_up = self.give_up().into_iter().map(|(ticket, _)| ticket);
         let given_up = given_up.chain(self.unresolved.drain(..).map(|of| of.ticket));
@@ -177,10 +174,10 @@ impl Manager {
     }
 }
 
-/// What a change is answered with whose fate is not known.
+/// The error for a change whose outcome is unknown.
 pub(super) const UNCLEAR: &str = "the swarm lost its leader before the change was agreed upon: it may or may not have been made. Look whether it was (inspect the object, or list them) before you ask for it again";
 
-/// Everything in the log can be read: known before anything is acknowledged.
+/// Checks that every log entry decodes. Runs before this member acknowledges anything.
 pub(super) fn check(quorum: &Quorum, reads: u16) -> Result<(), String> {
     let mut log = quorum.log();
     match log.find(|(_, data)| behind::read(data, reads).is_err()) {
@@ -234,8 +231,8 @@ impl Engine {
         });
     }
 
-    /// Requests that this node does not carry out, for it does not lead.
-    /// Returns whether there were any.
+    /// Rejects queued requests once another leader is known or they have waited `HOLD_MS`. Returns
+    /// true if any were rejected.
     pub(super) fn turn_away(&mut self, now: Millis, effects: &mut Effects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
@@ -255,14 +252,14 @@ impl Engine {
         has_any
     }
 
-    /// This node goes, if it may.
+    /// Handles `swarm leave`: starts leaving if that is allowed.
     fn ask_to_leave(&mut self, at: Moment, ticket: Ticket, force: bool, effects: &mut Effects) {
         let verdict = match &self.manager {
             _ if self.node.is_none() => {
                 let message = "This node is not part of a swarm";
                 Err(Refusal::unavailable(message))
             }
-            // `node ls` shows it as a worker already, and its vote is not counted on.
+            // `node ls` already shows it as a worker, and the quorum does not rely on its vote.
             Some(_) if self.is_demoted() => Ok(()),
             Some(_) => request::check_leave(force, self.managers()),
             None if self.is_locked() && !force => Err(request::leave_locked()),
@@ -274,14 +271,13 @@ impl Engine {
         }
     }
 
-    /// Whether this node is to be a worker, although it may take part for a
-    /// moment yet.
+    /// Returns true if this node's spec has the worker role, even if it is still a Raft member.
     fn is_demoted(&self) -> bool {
         let row = self.node.as_ref().and_then(|own| self.state.node(own));
         row.is_some_and(|row| row.spec.role == NodeRole::Worker)
     }
 
-    /// Who has a part in the agreement, as this node knows it.
+    /// Counts all and reachable Raft members, as known to this node.
     pub(super) fn managers(&self) -> Managers {
         let nodes = self.state.nodes_managing();
         let all: Vec<&Node> = nodes.filter(|node| node.raft_id.is_some()).collect();
@@ -292,7 +288,7 @@ impl Engine {
         }
     }
 
-    /// Why this node does not carry out what only managers can.
+    /// Returns the reason why this node cannot serve a manager request.
     pub(super) fn not_a_manager(&self) -> Refusal {
         if self.node.is_none() {
             return Refusal::unavailable(NOT_A_MANAGER);
@@ -351,7 +347,7 @@ impl Engine {
         }
     }
 
-    /// The next request. Returns whether there was one.
+    /// Processes the next queued request. Returns false if there is none.
     pub(super) fn judge(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let (Some(node), Some(manager)) = (&self.node, &mut self.manager) else {
             return false;
@@ -373,7 +369,7 @@ impl Engine {
             let records = gossip.iter().flat_map(|gossip| gossip.records());
             let others = records.map(|(id, record)| (id.clone(), record.listeners()));
             let own = (node.clone(), condition.listeners.clone());
-            // Last: its own record may be older.
+            // Add this node last, to override its gossip record, which may be older.
             others.chain([own]).collect::<BTreeMap<_, _>>()
         };
         let reaches = manager.lead.as_ref().map(|lead| &lead.reaches);
@@ -393,7 +389,7 @@ impl Engine {
         };
         match request::judge(&mut context, request) {
             Err(refusal) => effects.answers.push((ticket, Err(refusal))),
-            // Nothing is agreed upon: it must be certain that this node leads.
+            // There is nothing to commit, so a quorum read must confirm leadership instead.
             Ok(accepted) if accepted.changes.is_empty() => {
                 self.confirm(ticket, accepted.answer, effects);
             }
@@ -405,7 +401,7 @@ impl Engine {
         true
     }
 
-    /// Answers once the quorum has confirmed that this node leads.
+    /// Responds once a quorum has confirmed that this node is the leader.
     fn confirm(&mut self, ticket: Ticket, answer: Answer, effects: &mut Effects) {
         let Some(manager) = &mut self.manager else {
             return;

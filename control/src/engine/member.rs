@@ -1,25 +1,23 @@
-//! The spine's node half: what a member of a cluster is told, by whom, and
-//! what it reports.
+//! The part of the engine that every node runs: follows the leader, accepts its assignments and
+//! bulletins, and reports to it.
 //!
-//! **Invariant:** of two leaders the one of the later term is right, and what
-//! an earlier one says is not heard. Only who is the one manager there is may
-//! begin again from an old card.
+//! Invariant: messages from the leader of an earlier term are ignored. The only exception is a
+//! cluster's sole manager, which may restart from an old disk image.
 
 use super::*;
 use crate::report::Facts;
 use crate::wire::{Assign, Bulletin, Reported};
 
-/// How long no leader must have been heard before the only manager is believed
-/// in an earlier term, in milliseconds: longer than anything that it said before
-/// is under way.
+/// Time without any leader message after which the sole manager is accepted in an earlier term, in
+/// milliseconds. Longer than any of its earlier messages stays in flight.
 const SILENT_MS: u64 = 30_000;
 
-/// How long a node's disk may lack what changed of services that it has no task
-/// of, in milliseconds: of hundreds each is told to thousands of nodes, and a
-/// card bears only so many writes.
+/// How long writing the bulletin may be deferred if only services without a task on this node
+/// changed, in milliseconds. Every change of hundreds of services goes to thousands of nodes, and
+/// SD cards wear out.
 const UNWRITTEN_MS: u64 = 600_000;
 
-/// Who leads, as this node was last told.
+/// The last leader known to this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Led {
     pub(super) term: u64,
@@ -27,7 +25,7 @@ pub(super) struct Led {
 }
 
 impl Engine {
-    /// This node was taken into a cluster.
+    /// Handles this node's admission to a cluster.
     pub(super) fn joined(&mut self, member: Member) {
         if self.node.is_some() || self.erasing.is_some() {
             log::error!("a node that is in a cluster joins none");
@@ -71,8 +69,8 @@ impl Engine {
             if let Some(role) = lead.certified.get_mut(&peer.node) {
                 *role = peer.role;
             }
-            // It may have been started anew and ask another manager, who has
-            // no answer for it: this is who leads.
+            // Announce this leader. The peer may have restarted and be reporting to another
+            // manager, which would not respond.
             let message = Message::Reported(Reported {
                 term: lead.term,
                 number: 0,
@@ -113,7 +111,7 @@ impl Engine {
         told.is_some_and(|told| told.removed.contains(node))
     }
 
-    /// Another node says something.
+    /// Handles a message from another node.
     pub(super) fn received(&mut self, at: Moment, from: Peer, message: Message) {
         let is_out = self.node.is_none() || self.outcast.is_some();
         if is_out || self.is_removed(&from.node) {
@@ -157,11 +155,11 @@ impl Engine {
         }
     }
 
-    /// Whether who leads in `term` is heard; if it is somebody new, it is
-    /// followed from now on. It needs not be one of the managers that this node
-    /// was told of: while it was away all may have become others, and who was
-    /// demoted may lead again. So one that was demoted and lies is heard until its
-    /// old certificate counts no more, as after `swarm ca --rotate`.
+    /// Returns true if `from` is accepted as the leader of `term`, and follows it from then on.
+    ///
+    /// It need not be a known manager: all managers may have changed while this node was away, and
+    /// a demoted one may be leader again. So a malicious demoted manager is accepted until its old
+    /// certificate becomes invalid, for example after `swarm ca --rotate`.
     fn hears(&mut self, now: Millis, term: u64, from: &NodeId) -> bool {
         let is_earlier = term < self.led.term;
         if self.leads() || (is_earlier && !self.has_forgotten(now, from)) {
@@ -175,8 +173,8 @@ impl Engine {
         true
     }
 
-    /// The only manager has an old card, and counts its terms on from there. Who
-    /// waited for the later term would hear of nobody ever again.
+    /// Returns true if `from` is the sole manager and seems to have been restored from an old disk
+    /// with a lower term. A node that waited for the higher term would never follow a leader again.
     fn has_forgotten(&self, now: Millis, from: &NodeId) -> bool {
         let mut managers = self.bulletin.iter().flat_map(|told| &told.managers);
         self.manager.is_none()
@@ -198,8 +196,8 @@ impl Engine {
         self.led = led;
     }
 
-    /// Whether the same leader said something later: of two connections to it
-    /// one may be slow.
+    /// Returns true if this node has a newer bulletin from the same term. One of two connections to
+    /// the leader may lag.
     fn knows_newer(&self, bulletin: &Bulletin) -> bool {
         let told = self.bulletin.as_ref();
         told.is_some_and(|told| told.term == bulletin.term && told.version > bulletin.version)
@@ -214,7 +212,8 @@ impl Engine {
         }
     }
 
-    /// What every node must know; kept for a start without managers.
+    /// Applies a bulletin. If `is_kept`, also persists it so that the node can start without
+    /// managers.
     pub(super) fn told_bulletin(&mut self, now: Millis, bulletin: Bulletin, is_kept: bool) {
         self.reporter.note_told();
         let before = self.bulletin.as_ref();
@@ -226,7 +225,7 @@ impl Engine {
             }
             self.stale_routes.all = true;
             self.is_trust_stale = true;
-            // It says which addresses it was given.
+            // The gossip record includes the addresses that the bulletin assigns.
             self.is_record_stale = true;
         }
         self.worker.measure(&bulletin.measured);
@@ -248,8 +247,8 @@ impl Engine {
         }
     }
 
-    /// What this node was told is written when it is due, and with whatever else
-    /// is: a task that it keeps is never without its networks.
+    /// Queues the bulletin for the node log when it is due or anything else is being written, so
+    /// that no task is persisted without its networks.
     pub(super) fn keep_bulletin(&mut self, now: Millis) {
         let due = self.waiting.bulletin_due;
         if due.is_none_or(|due| due > now && !self.node_disk.is_ready()) {
@@ -272,7 +271,7 @@ impl Engine {
         }
     }
 
-    /// Tells the leader what is new, or looks for one.
+    /// Sends pending changes to the leader, or tries the next manager if no leader is known.
     pub(super) fn report(&mut self, now: Millis, effects: &mut Effects) {
         let is_out = self.leads() || self.outcast.is_some();
         let Some(node) = self.node.clone().filter(|_| !is_out) else {
@@ -284,8 +283,8 @@ impl Engine {
             self.reporter.follow(next);
         }
         let (worker, told, untold) = (&self.worker, &self.seen, &self.waiting.untold);
-        // What an earlier leader said has no place in the log of this one. Who has
-        // just started says that it knows nothing, to be told what is so now.
+        // Bulletin versions of an earlier leader mean nothing in this leader's log. A node that has
+        // just started also reports 0, to receive the current bulletin.
         let bulletin = self.bulletin.as_ref();
         let bulletin = bulletin.filter(|told| self.is_told && told.term == self.led.term);
         let facts = Facts {
@@ -305,7 +304,7 @@ impl Engine {
         }
     }
 
-    /// The leader does not answer: perhaps another manager leads.
+    /// Switches to another manager if the one that receives the reports does not respond.
     pub(super) fn seek(&mut self, now: Millis) {
         if !self.reporter.wake(now) || self.leads() {
             return;
@@ -313,7 +312,7 @@ impl Engine {
         let (Some(silent), Some(node)) = (self.reporter.leader(), &self.node) else {
             return;
         };
-        // Who does not lead says nothing, however well it is.
+        // A manager that is not the leader never responds, even if it is healthy.
         let is_back =
             |leader: &NodeId| leader != silent && leader != node && self.reach.is_up(leader);
         if let Some(leader) = self.led.node.clone().filter(is_back) {
@@ -324,7 +323,7 @@ impl Engine {
         }
     }
 
-    /// The manager after the one that was asked last.
+    /// Returns the manager after the one tried last, in round-robin order.
     fn next_manager(&self, own: &NodeId) -> Option<NodeId> {
         let told = self.bulletin.iter().flat_map(|told| &told.managers);
         let told = told.map(|manager| &manager.contact);
@@ -341,7 +340,7 @@ impl Engine {
         next.or(all.iter().next()).map(|node| (*node).clone())
     }
 
-    /// A message to a node whose whereabouts are known.
+    /// Sends a message to a node. Drops it if the node's address is unknown.
     pub(super) fn send(&self, to: &NodeId, message: Message, effects: &mut Effects) {
         let joined = || {
             let mut managers = self.member.as_ref()?.managers.iter();
@@ -352,7 +351,7 @@ impl Engine {
         }
     }
 
-    /// Whom this node may talk to.
+    /// Emits the trust configuration if it has changed.
     pub(super) fn trust(&mut self, effects: &mut Effects) {
         if !std::mem::take(&mut self.is_trust_stale) {
             return;

@@ -1,12 +1,11 @@
-//! The spine's part in who takes part: nodes become managers and cease to be,
-//! clusters begin, and nodes leave.
+//! Membership in the engine: promotion, demotion, creating a cluster and leaving it.
 //!
 //! ```text
-//! spec says manager ─► certificate says so ─► raft id ─► learner ─► voter
-//! spec says worker  ─► (lead handed over)  ─► put out ─► no raft id
+//! spec: manager ─► manager certificate   ─► Raft ID ─► learner ─► voter
+//! spec: worker  ─► (leadership transfer) ─► removed from Raft  ─► no Raft ID
 //! ```
-//! **Invariant:** a raft id is drawn at random and given once; a node takes
-//! part under the one that the leader names, or not at all.
+//! Invariant: a Raft ID is random and never reused. A node participates in Raft only under
+//! the ID that the leader lists for it.
 
 use super::*;
 use crate::assign::NOWHERE;
@@ -15,13 +14,13 @@ use crate::request;
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
 
-/// How long a manager that leaves waits to be put out, in milliseconds. It
-/// goes then in any case: it was forced.
+/// How long a leaving manager waits to be removed from Raft, in milliseconds. It then leaves
+/// anyway, because the leave was forced.
 const LEAVE_MS: u64 = 3_000;
-/// How often it says so, in milliseconds.
+/// Interval between repeated leave announcements, in milliseconds.
 const LEAVE_AGAIN_MS: u64 = 500;
 
-/// A manager on its way out.
+/// A manager's pending leave.
 #[derive(Debug)]
 pub(super) struct Leaving {
     ticket: Ticket,
@@ -30,7 +29,7 @@ pub(super) struct Leaving {
 }
 
 impl Engine {
-    /// Begins a cluster of this node alone.
+    /// Creates a cluster with this node as its only member.
     pub(super) fn found(&mut self, ticket: Ticket, init: &SwarmInit) -> Result<(), Refusal> {
         if self.erasing.is_some() {
             let message = "the node is still leaving its swarm: try again";
@@ -43,7 +42,7 @@ impl Engine {
             "" => NodeId::from(self.random.id()),
             _ => init.founding.node.clone(),
         };
-        // Never 0, which means "nobody", and never used before.
+        // Never 0, which Raft reserves for "none", and never reused.
         let raft_id = self.random.word().max(1);
         let mut init = init.clone();
         if init.advertise_addr.is_empty() {
@@ -65,7 +64,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Forgets the cluster, and answers `tickets` when that is durable.
+    /// Discards all cluster state, and responds to `tickets` once that is durable.
     pub(super) fn leave(
         &mut self,
         at: Moment,
@@ -113,7 +112,8 @@ impl Engine {
         self.erasing.get_or_insert_default().extend(tickets);
     }
 
-    /// A manager of several is put out first, so that its vote is not missed.
+    /// Starts leaving. One of several managers first waits to be removed from Raft, so that the
+    /// quorum does not count on its vote.
     pub(super) fn begin_to_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut Effects) {
         let managers = self.managers();
         let is_missed = self.manager.is_some()
@@ -131,8 +131,8 @@ impl Engine {
         });
     }
 
-    /// The managers say that this node was removed. It may have been off, or
-    /// cut off, when that was done.
+    /// Handles the managers' notice that this node was removed, possibly while it was off or
+    /// unreachable.
     pub(super) fn removed(&mut self, at: Moment) {
         if self.node.is_none() || self.outcast.is_some() {
             return;
@@ -141,9 +141,8 @@ impl Engine {
         self.cast_out(at, Outcast::Removed);
     }
 
-    /// Nothing of the cluster's runs here any more, and nobody is spoken to,
-    /// until this node leaves. The node's log says so first: it would not do
-    /// to run all of it again after a restart with no manager in reach.
+    /// Stops all cluster tasks and all communication until this node leaves. The node log records
+    /// this first, so that a restart with no reachable manager does not start the tasks again.
     pub(super) fn cast_out(&mut self, at: Moment, why: Outcast) {
         self.outcast = Some(why);
         self.gossip = None;
@@ -160,7 +159,7 @@ impl Engine {
         self.stale_routes.all = true;
     }
 
-    /// What a request is answered with meanwhile.
+    /// Returns the error for requests while this node is excluded from its cluster.
     pub(super) fn outcast_refusal(&self) -> Option<Refusal> {
         let message = match self.outcast? {
             Outcast::Double(addr) => format!(
@@ -171,7 +170,7 @@ impl Engine {
         Some(Refusal::unavailable(message))
     }
 
-    /// Goes on with leaving. Returns whether it has left.
+    /// Advances a pending leave. Returns true if the node has left.
     pub(super) fn go_on_leaving(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(leaving) = &mut self.leaving else {
             return false;
@@ -199,15 +198,15 @@ impl Engine {
         self.leaving.as_ref().map(|of| of.again_at.min(of.until))
     }
 
-    /// Gives the lead to another manager, if this one has it and there is one.
+    /// Transfers leadership if this node is the leader and another voter is available.
     pub(super) fn hand_over(&mut self) {
         if let Some(manager) = &mut self.manager {
             manager.quorum.transfer();
         }
     }
 
-    /// `init --force-new-cluster`: this manager goes on without the others,
-    /// who are workers from now on, should they come back. `settings` are applied too.
+    /// Implements `init --force-new-cluster`: this manager continues alone, and the other managers
+    /// become workers in case they return. Also applies `settings`.
     pub(super) fn force_new_cluster(
         &mut self,
         ticket: Ticket,
@@ -225,7 +224,7 @@ impl Engine {
         let (quorum, records) = match manager.quorum.force_alone() {
             Ok(alone) => alone,
             Err(e) => {
-                // The log is as it was: a restart finds it.
+                // The log is unchanged, so a restart recovers it.
                 let message = format!("cannot go on alone: {e}; restart the agent");
                 let refusal = Refusal::internal(message);
                 effects.answers.push((ticket, Err(refusal)));
@@ -249,8 +248,8 @@ impl Engine {
         self.reporter.follow(None);
     }
 
-    /// Takes part if the leader says so, and no more if it does not. Returns
-    /// whether that is news.
+    /// Starts or stops the local Raft member to match the leader's list of managers. Returns true
+    /// if anything changed.
     pub(super) fn take_part(&mut self) -> bool {
         let (Some(member), Some(told)) = (&self.member, &self.bulletin) else {
             return false;
@@ -265,7 +264,7 @@ impl Engine {
             }
             (None, Some(raft_id)) => {
                 let is_ready = member.role == NodeRole::Manager
-                    // Else nobody could tell it what was in the log that it lost.
+                    // A sole manager has no peer from which to recover a lost log.
                     && told.managers.len() > 1
                     && self.outcast.is_none()
                     && self.erasing.is_none()
@@ -307,7 +306,8 @@ impl Engine {
         }
     }
 
-    /// Drops log and tables: this node is a worker, or begins anew.
+    /// Discards the Raft log and the cluster state, so that this node becomes a worker or rejoins
+    /// Raft.
     pub(super) fn cease_to_take_part(&mut self) {
         self.behind = None;
         self.is_record_stale = true;
@@ -319,7 +319,7 @@ impl Engine {
         self.seen.retain(|id, _| worker.seen(id).is_some());
     }
 
-    /// This node is no manager any more: whoever waits for it learns so.
+    /// Drops the manager state and fails all pending requests.
     pub(super) fn refuse_all(&mut self) {
         if let Some(mut manager) = self.manager.take() {
             for ticket in manager.tickets() {
@@ -329,8 +329,8 @@ impl Engine {
         }
     }
 
-    /// The leader sees to it that those take part who should, one change at a
-    /// time. Returns whether it did something.
+    /// On the leader, makes one change to align the Raft membership and node addresses with the
+    /// desired state. Returns true if it did.
     pub(super) fn adjust_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
             return false;
@@ -344,7 +344,7 @@ impl Engine {
         let quorum = &mut manager.quorum;
         let mut change = None;
         let own_role = self.member.as_ref().map(|member| member.role);
-        // Of all others only the address matters here.
+        // For nodes other than managers, only an address change matters here.
         let touched = &lead.unaddressed;
         let managing = self.state.nodes_managing().map(|node| &node.id);
         let touched = touched.among(self.state.nodes().map(|node| &node.id));
@@ -387,7 +387,7 @@ impl Engine {
         }
         if let Some(mut node) = change {
             if node.raft_id == Some(0) {
-                // Never 0, which means "nobody", and never used before.
+                // Never 0, which Raft reserves for "none", and never reused.
                 node.raft_id = Some(self.random.word().max(1));
             }
             self.propose(at, vec![Change::PutNode(node)], None, effects);
@@ -403,7 +403,7 @@ impl Engine {
     }
 }
 
-/// The node's row, if it is elsewhere now.
+/// Returns the updated node if its address has changed.
 fn moved(node: &Node, addr: Option<std::net::SocketAddr>) -> Option<Box<Node>> {
     let addr = addr.filter(|addr| addr.port() != 0 && node.addr.parse() != Ok(*addr))?;
     let mut node = node.clone();
@@ -411,10 +411,10 @@ fn moved(node: &Node, addr: Option<std::net::SocketAddr>) -> Option<Box<Node>> {
     Some(Box::new(node))
 }
 
-/// What is to be done next about one node's part.
+/// The next step in changing one node's Raft membership.
 enum Step {
     None,
-    /// A raft id of 0: one is to be drawn.
+    /// Update the node. A Raft ID of 0 requests a new random one.
     Change(Box<Node>),
     Listen(u64),
     Vote(u64),

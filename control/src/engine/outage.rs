@@ -4,10 +4,10 @@
 use super::*;
 use crate::outages::Return;
 
-/// How long a request waits for a leader or for the fate of its proposal, in ms:
-/// a first stall of 4 s and an election.
+/// How long a request waits for a leader or for the outcome of its proposal, in ms. Covers a first
+/// stall of 4 s and an election.
 const LEADER_WAIT_MS: u64 = 6_000;
-/// The same after recent stalls, when those of several managers may overlap.
+/// The wait after recent stalls, in ms. Stalls of several managers may overlap.
 const STALLING_LEADER_WAIT_MS: u64 = 25_000;
 
 impl Engine {
@@ -19,7 +19,7 @@ impl Engine {
         }
     }
 
-    /// Handles a node that gossip declared down without a goodbye.
+    /// Handles a node that gossip declared down without a leave message.
     pub(super) fn begin_outage(&mut self, now: Millis, node: &NodeId) {
         let managers: Vec<NodeId> = self.told_managers().cloned().collect();
         let Some(gossip) = &mut self.gossip else {
@@ -28,7 +28,7 @@ impl Engine {
         self.outages
             .begin(now, node, gossip.life(node), gossip.detection_ms());
         gossip.watch_for_return(now, node, &managers);
-        // Only nodes of the tables are waited for: a member may invent others.
+        // Wait only for nodes in the cluster state, because a member could invent others.
         let cluster = self.state.node(node).and(self.state.cluster());
         let configured_ms = cluster.map_or(0, Cluster::patience_ms);
         if configured_ms > 0 {
@@ -78,7 +78,7 @@ impl Engine {
             let (id, state) = (&node.id, self.reach.state(&node.id));
             let before = lead.logged.insert(id.clone(), state);
             let back = lead.returns.remove(id);
-            // A new leader does not list the nodes that are fine or not yet heard.
+            // A new leader does not log nodes that are healthy or have not reported yet.
             if before == Some(state) || before.is_none() && state != NodeState::Down {
                 continue;
             }

@@ -1,20 +1,19 @@
-//! The spine's part in routes: when what nodes say is made into new ones.
+//! Decides when to rebuild the routes from the endpoints that the nodes publish.
 //!
-//! **Invariant:** routes go out before the steps of the same effects are done:
-//! what is to stop is no backend any more, and what is to start finds its way.
-//! They name containers that this node may have to reach, and no others: what a
-//! node keeps does not grow with what is none of its business.
+//! Invariant: routes are applied before the steps of the same effects. A stopping task is no longer
+//! a backend, and a starting task already has its routes.
+//!
+//! Routes list only containers that this node may need to reach, so its state does not grow with
+//! unrelated containers.
 
 use super::*;
 use crate::view::Everywhere;
 
-/// Backends, containers and nodes that are gone through in a millisecond, to be
-/// on the safe side: here, and where the kernel is brought up to date. After
-/// new routes the next ones wait for as long as these took, so that the news of
-/// thousands of nodes are taken in together; in a small cluster that is no time
-/// at all.
+/// Conservative estimate of the backends, containers and nodes processed per millisecond, including
+/// the kernel update. After new routes, the next update waits for the estimated duration. This
+/// batches the changes of thousands of nodes and adds no delay in a small cluster.
 const ROUTED_PER_MS: usize = 400;
-/// Longest such wait, in milliseconds: a caller tries again that soon.
+/// Maximum delay between route updates, in milliseconds. A caller retries within this time.
 const REST_MS_MAX: u64 = 500;
 
 impl Engine {
@@ -40,7 +39,8 @@ impl Engine {
             self.routing.renew(said)
         };
         self.near = near;
-        // Who leaves before it has told any still leads as the agent before.
+        // A node that leaves before emitting any routes must still replace those of the previous
+        // agent.
         if is_news || has_waited && self.node.is_none() {
             let routes = self.routing.routes().clone();
             self.routes_rest_until = now.plus(rest_ms(routes.weight()));
@@ -48,10 +48,10 @@ impl Engine {
         }
     }
 
-    /// Whether routes would lack young services, of which the card does not know,
-    /// or lead to nobody elsewhere, only because the leader or others were not
-    /// heard yet: published ports were closed for that time. What is to start or
-    /// to stop here waits for nobody.
+    /// Returns true if the first routes after a restart should wait for the leader and the other
+    /// nodes. Routes built earlier would lack remote backends and services that are not on disk
+    /// yet, which would close published ports meanwhile. Starting or stopping a local task ends the
+    /// wait.
     fn waits_for_others(&mut self, now: Millis) -> bool {
         let Some(until) = self.waiting.others_until else {
             return false;
@@ -64,13 +64,13 @@ impl Engine {
         waits
     }
 
-    /// Whether a leader said since the start which services there are, or none will.
+    /// Returns true if a leader has sent the services since startup, or none is expected to.
     fn has_heard_leader(&self) -> bool {
         let is_out = self.node.is_none() || self.outcast.is_some();
         is_out || self.is_told || self.leads()
     }
 
-    /// Whether everyone whom this node knows of is there, and has said what it runs.
+    /// Returns true if every known node is up and its gossip record has arrived.
     fn has_heard_all(&self) -> bool {
         let told = self.bulletin.iter().flat_map(|told| &told.managers);
         let told = told.map(|manager| &manager.contact.node);
@@ -82,9 +82,8 @@ impl Engine {
         others.all(|node| gossip.is_some_and(|of| of.is_up(node) && of.record(node).is_some()))
     }
 
-    /// Those of the cluster's networks on which this node must know who is
-    /// where: published ports lead over one, its tasks are on some, and a
-    /// container may join an attachable one at any moment.
+    /// Returns the networks for which this node needs remote endpoints: the ingress network, those
+    /// of its tasks, attachable ones (a container may join at any time), and non-overlay ones.
     fn near(&self) -> BTreeSet<NetworkId> {
         let own = self.worker.assigned().flat_map(|of| &of.addresses);
         let own: BTreeSet<&NetworkId> = own.map(|of| &of.network).collect();
@@ -104,7 +103,7 @@ impl Engine {
         Routing::of(directory, networks, attached, self.said_everywhere(near))
     }
 
-    /// When stale routes are made anew that wait.
+    /// Returns when postponed route updates are due.
     pub(super) fn routes_due(&self) -> Option<Millis> {
         let due = self.waiting.others_until.unwrap_or(self.routes_rest_until);
         (!self.stale_routes.is_empty()).then_some(due)
@@ -128,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_clusters_hear_at_once_and_large_ones_within_half_a_second() {
+    fn route_delay_is_zero_for_small_clusters_and_at_most_half_a_second() {
         assert_eq!(rest_ms(5 + 50 * 2), 0);
         assert!((100..=REST_MS_MAX).contains(&rest_ms(5_000 + 100_000)));
         assert_eq!(rest_ms(usize::MAX), REST_MS_MAX);

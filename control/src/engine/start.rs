@@ -1,4 +1,4 @@
-//! From what survived to a running engine.
+//! Recovers the engine from its logs at startup.
 
 use super::*;
 use crate::journal::{Journal, Recovery, WrongKey};
@@ -10,11 +10,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 impl Engine {
-    /// Starts from what survived. Call [`Engine::step`] with `Describe` next.
+    /// Creates the engine from the recovered state. Call [`Engine::step`] with `Describe` next.
     ///
     /// # Errors
-    /// When a record does not read, or the consensus log was sealed with another
-    /// key.
+    /// Fails if a record cannot be decoded or the Raft log is encrypted with another key.
     pub fn new(
         now: Millis,
         wall: WallTime,
@@ -86,7 +85,8 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Goes on as the manager that the log says this node is.
+    /// Installs the recovered Raft log and cluster state, and resumes as a manager if the log has a
+    /// member.
     pub(super) fn take_tables(&mut self, tables: Tables) {
         let Tables {
             disk,
@@ -126,17 +126,17 @@ fn recover_worker(
     (worker, seen)
 }
 
-/// What a manager's log holds.
+/// The state recovered from a manager's Raft log.
 pub(super) struct Tables {
     disk: Disk<Record>,
     quorum: Option<Quorum>,
     state: State,
-    /// It cannot be read: it takes that version.
+    /// The format version that the log requires, if this build cannot read it.
     behind: Option<u16>,
     damage: Option<Corrupt>,
 }
 
-/// The managers' log, and what is in it.
+/// Recovers the Raft member and the cluster state from the Raft log file.
 pub(super) fn recover_tables(
     file: &[u8],
     keys: &LogKeys,
@@ -164,7 +164,7 @@ pub(super) fn recover_tables(
         Some(bytes) => State::from_snapshot(&bytes)
             .map_err(|e| wrong(format!("its snapshot does not read: {e}")))?,
     };
-    // Kept as it is, for a binary that reads it.
+    // Leave the log untouched for a binary that can read it.
     let quorum = quorum.filter(|_| behind.is_none());
     if let Some(quorum) = &quorum {
         manager::check(quorum, reads).map_err(wrong)?;
@@ -172,7 +172,7 @@ pub(super) fn recover_tables(
     let mut seals = seals.into_iter();
     let mut disk = Disk::new(found.journal, seals.next(), found.is_torn);
     if !keys.before.is_empty() {
-        // It was on its way from one key to the next.
+        // A key change was interrupted, so resume it.
         let seal = Seal::new(&keys.now, random);
         match found.damage {
             None => disk.rekey(seal),
@@ -188,9 +188,11 @@ pub(super) fn recover_tables(
     })
 }
 
-/// What the node was told last, unless it left that cluster since. In a damaged
-/// log that may be months old: whom to trust, and as who, the certificate's file
-/// knows better, and who believed a retired authority would hear of no other.
+/// Returns the last bulletin in the node log, unless the node has left that cluster since.
+///
+/// In a damaged log it may be months old, so the certificate file takes precedence for CAs and
+/// role, and the removed nodes are cleared. A node that trusted only a retired CA could never learn
+/// the current one.
 fn last_bulletin(found: &Found<NodeRecord>, member: Option<&Member>) -> Option<Box<Bulletin>> {
     let records = found.records.iter();
     let mut last: Option<Box<Bulletin>> = records.fold(None, |last, record| match record {
@@ -206,20 +208,21 @@ fn last_bulletin(found: &Found<NodeRecord>, member: Option<&Member>) -> Option<B
     last
 }
 
-/// One log, as it was found.
+/// One recovered log.
 struct Found<R> {
     records: Vec<R>,
     journal: Journal,
     is_torn: bool,
-    /// The records are not all that there were.
+    /// Set if records were lost to corruption.
     damage: Option<Corrupt>,
 }
 
-/// As much of a damaged log as may be gone on with, for a card that forgets a
-/// bit is to stop no board. What a node was told is then as on a card of
-/// yesterday; who is in no cluster may have left that one since. A manager's log
-/// is as on a new card: the other managers tell it all again. The only one would
-/// forget what it acknowledged, so it does not lead, and its file stays as it is.
+/// Returns the usable part of a possibly damaged log, so that a flipped bit does not stop the node.
+///
+/// A node log keeps its intact prefix, like an older disk image. It is discarded if the node is in
+/// no cluster, because the node may have left since. A damaged Raft log is treated as empty, and
+/// the other managers replicate it again. A sole manager would lose acknowledged writes that way,
+/// so it does not become leader and its file stays untouched.
 fn readable(log: Log, file: &[u8], is_begin_kept: bool) -> (Recovery<'_>, Option<Corrupt>) {
     let (mut recovery, damage) = Journal::recover_begin(log, file);
     if let Some(damage) = &damage {
@@ -232,7 +235,8 @@ fn readable(log: Log, file: &[u8], is_begin_kept: bool) -> (Recovery<'_>, Option
     (recovery, damage)
 }
 
-/// The records of one log; of a damaged one those before that, or none.
+/// Decodes the records of one log. For a damaged log, returns those before the damage if
+/// `is_begin_kept`, otherwise none.
 fn read<R: DeserializeOwned>(
     log: Log,
     file: &[u8],
@@ -268,7 +272,7 @@ fn read<R: DeserializeOwned>(
     })
 }
 
-/// What one of the keys opens; `None`: it is not sealed.
+/// Decrypts `payload` with the first matching key. Returns `None` if there are no keys.
 fn open(seals: &[Seal], seq: u64, payload: &[u8]) -> Option<Result<Vec<u8>, Closed>> {
     let mut opened = None;
     for seal in seals {
