@@ -1,5 +1,5 @@
-//! Logins for registries, kept where Docker's client keeps them: in its
-//! `config.json`, or with the helper programs that are named there.
+//! Registry credentials, stored as Docker's client stores them: in its `config.json`, or in the
+//! credential helpers configured there.
 
 use super::exit::{Exit, Outcome};
 use super::files;
@@ -15,21 +15,21 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// What Docker's own registry is called here.
+/// The key for Docker Hub's credentials.
 pub(super) const HUB: &str = "https://index.docker.io/v1/";
-/// The name of who has a token in place of a password.
+/// The username that marks a helper's secret as an identity token.
 const TOKEN: &str = "<token>";
-/// Bytes of the client's configuration.
+/// Maximum size of `config.json`.
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
-/// The client's configuration, as it was read.
+/// The parsed `config.json`.
 pub(super) struct Config {
     path: PathBuf,
     value: Value,
 }
 
 impl Config {
-    /// Reads it; what is not there is empty.
+    /// Reads the configuration. A missing file counts as empty.
     pub(super) fn open() -> Outcome<Self> {
         let path = super::context::config_directory().join("config.json");
         let value = match path.exists() {
@@ -44,7 +44,7 @@ impl Config {
         Ok(Self { path, value })
     }
 
-    /// The program that keeps a server's login; none if the file itself does.
+    /// Returns the credential helper for a server, or `None` if credentials are stored in the file.
     fn helper(&self, server: &str) -> Option<String> {
         let own = self.value.get("credHelpers");
         let own = own.and_then(|own| own.get(host(server)).or_else(|| own.get(server)));
@@ -52,7 +52,7 @@ impl Config {
         (!name.is_empty()).then(|| format!("docker-credential-{name}"))
     }
 
-    /// Who the user is to a server.
+    /// Returns the stored credentials for a server.
     pub(super) fn login(&self, server: &str) -> Outcome<Option<Login>> {
         if let Some(helper) = self.helper(server) {
             let Some(told) = ask(&helper, "get", server)? else {
@@ -91,7 +91,7 @@ impl Config {
         Ok((!is_nobody).then_some(login))
     }
 
-    /// Keeps a login that a server has taken.
+    /// Stores credentials that the server has accepted.
     pub(super) fn keep(&mut self, server: &str, login: &Login) -> Outcome {
         let mut entry = Value::Map(Vec::new());
         match self.helper(server) {
@@ -115,12 +115,12 @@ impl Config {
         self.write()
     }
 
-    /// Whether a login is kept in the file, readable for who can read that.
+    /// Returns whether the server's credentials are stored unencrypted in the file.
     pub(super) fn is_plain(&self, server: &str) -> bool {
         self.helper(server).is_none()
     }
 
-    /// Forgets a login; says whether there was one.
+    /// Removes a server's credentials. Returns whether the file had an entry for it.
     pub(super) fn forget(&mut self, server: &str) -> Outcome<bool> {
         let names = self.value.entries("auths").iter().map(|(name, _)| name);
         let names = names.filter(|name| *name == server || host(name) == host(server));
@@ -152,7 +152,7 @@ impl Config {
     }
 }
 
-/// Who the user is to an image's registry, as a request says it.
+/// Returns the `X-Registry-Auth` header value for an image's registry.
 pub(super) fn of_image(image: &str) -> Outcome<Option<String>> {
     let Ok(name) = image.parse::<Reference>() else {
         return Ok(None);
@@ -160,12 +160,12 @@ pub(super) fn of_image(image: &str) -> Outcome<Option<String>> {
     Ok(of_registry(&name.domain)?.map(|login| login.to_header()))
 }
 
-/// The same, by the name that images have for it.
+/// Returns the credentials for a registry domain, as written in image names.
 pub(super) fn of_registry(domain: &str) -> Outcome<Option<Login>> {
     Config::open()?.login(server(domain))
 }
 
-/// What a registry's login is kept under.
+/// Returns the key under which a registry's credentials are stored.
 pub(super) fn server(domain: &str) -> &str {
     match domain {
         "" | DEFAULT_DOMAIN | "index.docker.io" => HUB,
@@ -173,13 +173,13 @@ pub(super) fn server(domain: &str) -> &str {
     }
 }
 
-/// The host of an address, which older clients wrote in full.
+/// Extracts the host from a server address. Older clients stored full URLs.
 fn host(server: &str) -> &str {
     let rest = server.split_once("://").map_or(server, |(_, rest)| rest);
     rest.split('/').next().unwrap_or(rest)
 }
 
-/// Speaks with a helper; `None`: it has no such login.
+/// Runs a credential helper. Returns `None` if it has no credentials for the server.
 fn ask(helper: &str, action: &str, input: &str) -> Outcome<Option<String>> {
     let failed = |why: &dyn std::fmt::Display| {
         Exit::failure(format!(
@@ -193,7 +193,7 @@ fn ask(helper: &str, action: &str, input: &str) -> Outcome<Option<String>> {
         .spawn()
         .map_err(|e| failed(&e))?;
     if let Some(mut stdin) = program.stdin.take() {
-        // One that does not read its input says why itself.
+        // Ignore write errors: a helper that does not read its input reports its own error.
         let _ = stdin.write_all(input.as_bytes());
     }
     let ended = program.wait_with_output().map_err(|e| failed(&e))?;
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn logins_are_found_as_docker_keeps_them() {
+    fn reads_credentials_in_dockers_config_format() {
         let config = config(
             r#"{"auths": {"https://index.docker.io/v1/": {"auth": "YTpi"},
                 "http://reg:5000/v1/": {"auth": "YzpkOmU="}, "none": {}},

@@ -1,4 +1,4 @@
-//! The examples, and the list of service labels, that end a command's help and man page.
+//! The examples and the list of service labels at the end of a command's help and man page.
 
 use super::command::Command;
 
@@ -47,7 +47,7 @@ skep completion zsh > /usr/local/share/zsh/site-functions/_skep
 skep completion fish > ~/.config/fish/completions/skep.fish
 skep man /usr/local/share/man/man1";
 
-/// `LABEL=EXAMPLE` and what it does.
+/// Each label as `LABEL=EXAMPLE`, with its description.
 const LABELS: [(&str, &str); 16] = [
     (
         "skep.devices=/dev/ttyUSB0",
@@ -123,7 +123,7 @@ pub(super) fn sections(command: &Command) -> Vec<(&'static str, String)> {
     sections
 }
 
-/// Each label's name with its equals sign, and what it does.
+/// Returns each label's name, including the equals sign, and its description.
 pub(super) fn label_names() -> impl Iterator<Item = (&'static str, &'static str)> {
     LABELS
         .iter()

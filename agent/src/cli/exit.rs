@@ -1,7 +1,8 @@
-//! How a command ends: the exit code and the words on standard error.
-//! Docker's codes: 125 when the client or daemon failed a `run`, 126 and 127
-//! when the command could not be executed or found, the container's own code
-//! otherwise, 1 for other failures.
+//! Exit codes and error output of the CLI.
+//!
+//! The codes follow Docker: 125 if the client or daemon fails a `run`, 126 if the command cannot be
+//! executed, 127 if it is not found, and otherwise the container's own code. Other failures exit
+//! with 1.
 
 use std::process::ExitCode;
 
@@ -32,12 +33,13 @@ impl Exit {
         }
     }
 
-    /// Ends with `code` and without words, as when a container's code is passed on.
+    /// Exits with `code` and no message, as when passing on a container's exit code.
     pub(super) fn quiet(code: u8) -> Self {
         Self::with_code(code, "")
     }
 
-    /// The failures of several operands as one: a line each, code 1.
+    /// Combines the failures of several operands, one per line, with code 1. Succeeds if there are
+    /// none.
     pub(super) fn all(failures: Vec<String>) -> Outcome {
         if failures.is_empty() {
             Ok(())
@@ -59,13 +61,13 @@ impl From<String> for Exit {
     }
 }
 
-/// Prints what went wrong, if anything, and gives the process's code.
+/// Prints the error, if any, and returns the process's exit code.
 pub(super) fn report(outcome: Outcome) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(Exit { code, message }) => {
             if !message.is_empty() {
-                // Nobody is left to tell when standard error is gone.
+                // A failed write to stderr cannot be reported.
                 let _ = std::io::Write::write_all(
                     &mut std::io::stderr(),
                     format!("{message}\n").as_bytes(),
@@ -93,13 +95,12 @@ pub(super) fn print_line(text: &str) -> Outcome {
     print(&format!("{text}\n"))
 }
 
-/// Writes text to standard error as it is.
+/// Writes text to standard error without a newline.
 pub(super) fn warn_part(text: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
 }
 
-/// Writes a line to standard error. What cannot be written there has no
-/// other place to go.
+/// Writes a line to standard error, ignoring write errors.
 pub(super) fn warn(text: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{text}\n").as_bytes());
 }

@@ -1,17 +1,16 @@
-//! Files of the client's machine, read and written; what fails is told in
-//! Go's words.
+//! Reads and writes local files, with error messages in Go's format.
 
 use super::exit::{Exit, Outcome};
 use super::streams;
 use std::fs::File;
 use std::io::{self, Read};
 
-/// Opens a file to read, refusing in Go's words.
+/// Opens a file for reading.
 pub(super) fn open(path: &str) -> Outcome<File> {
     File::open(path).map_err(|e| Exit::failure(format!("open {path}: {}", error_text(&e))))
 }
 
-/// The bytes of a file, `-` for standard input; `most` of them at most.
+/// Reads up to `most` bytes from a file, or from standard input for `-`.
 pub(super) fn read(path: &str, most: u64) -> Outcome<Vec<u8>> {
     let from: Box<dyn Read> = match path {
         "-" => Box::new(io::stdin()),
@@ -23,15 +22,15 @@ pub(super) fn read(path: &str, most: u64) -> Outcome<Vec<u8>> {
     Ok(bytes)
 }
 
-/// An operating system error without Rust's number behind it, in lower case.
+/// Formats an OS error like Go: in lowercase and without Rust's `(os error N)` suffix.
 pub(super) fn error_text(e: &io::Error) -> String {
     let text = e.to_string();
     let text = text.split(" (os error").next().unwrap_or("");
     text.to_lowercase()
 }
 
-/// Copies a download to a file, or to standard output when none is named.
-/// The file appears only when it is whole.
+/// Copies a download to a file, or to standard output if `output` is empty. The file is created
+/// atomically.
 pub(super) fn write_to(from: &mut impl io::Read, output: &str) -> Outcome {
     if output.is_empty() {
         streams::copy(from, &mut io::stdout().lock())?;
@@ -43,8 +42,8 @@ pub(super) fn write_to(from: &mut impl io::Read, output: &str) -> Outcome {
     })
 }
 
-/// Makes a file that appears only when it is whole. What is there must be a
-/// file, too: a rename would put one in the place of `/dev/null`.
+/// Writes a file atomically through a temporary file and a rename. An existing path must be a
+/// regular file, because the rename would otherwise replace a device such as `/dev/null`.
 pub(super) fn write_whole(output: &str, write: impl FnOnce(&mut File) -> Outcome) -> Outcome {
     if std::fs::metadata(output).is_ok_and(|there| !there.is_file()) {
         return Err(Exit::failure(format!(
@@ -69,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_and_folders_are_no_output() {
+    fn rejects_devices_and_directories_as_output() {
         for output in ["/dev/null", "/proc"] {
             let refused = write_whole(output, |_| Ok(())).expect_err("it is no file");
             assert!(refused.message.contains("must be a regular file"));

@@ -1,4 +1,4 @@
-//! `--filter` as the API takes it.
+//! Converts `--filter` to the API's format.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use super::exit::Exit;
 pub(super) struct Filters(BTreeMap<String, Vec<String>>);
 
 impl Filters {
-    /// Reads `KEY=VALUE` words.
+    /// Parses `KEY=VALUE` arguments.
     pub(super) fn parse(words: &[String]) -> Result<Self, Exit> {
         let mut filters = Self::default();
         for word in words.iter().filter(|w| !w.is_empty()) {
-            // The flag's own check has seen that there is one.
+            // Flag validation has already checked for the `=`.
             let (key, value) = word.split_once('=').ok_or_else(|| {
                 Exit::failure(format!(
                     "bad format of filter (expected name=value): {word}"
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_are_the_document_the_api_takes() {
+    fn filters_serialize_to_the_apis_json_format() {
         let words = [
             "label=a=b".to_owned(),
             "Label = c".to_owned(),

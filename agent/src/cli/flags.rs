@@ -1,11 +1,11 @@
-//! A command's flags: their table, and what a command line says of them.
+//! Flag tables and command-line parsing.
 //!
-//! Tables are text, a line a flag: `short long type description`, `.` where
-//! there is no short form, `# Title` before a group. Tokenising is clap's;
-//! meaning and wording of what is refused are those of Docker's flag parser:
-//! clustered shorts, attached values, `--bool=false`, the last of a repeated
-//! scalar wins, and for `run`, `exec` and the like flags end at the first
-//! operand.
+//! A table is text with one flag per line: `short long type description`. `.` means no short form,
+//! and `# Title` starts a group.
+//!
+//! clap does the tokenizing, but semantics and error messages follow Docker's flag parser:
+//! clustered short flags, attached values, `--bool=false`, and the last value of a repeated scalar
+//! wins. For commands such as `run` and `exec`, flags end at the first operand.
 
 use std::collections::BTreeMap;
 
@@ -21,19 +21,19 @@ pub(super) struct Flag {
     pub(super) group: &'static str,
     pub(super) short: Option<char>,
     pub(super) long: &'static str,
-    /// What a value is: `bool`, `string`, `list`, `int`, `bytes`, …
+    /// The value's type: `bool`, `string`, `list`, `int`, `bytes`, …
     pub(super) kind: &'static str,
     pub(super) about: &'static str,
 }
 
-/// Whether flags may stand after operands.
+/// Whether flags may follow operands.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
     Mixed,
     FlagsFirst,
 }
 
-/// What a command line said: every value of every flag that was given.
+/// All values of the flags given on a command line.
 #[derive(Debug, Default)]
 pub(super) struct Flags(BTreeMap<&'static str, Vec<String>>);
 
@@ -43,12 +43,12 @@ pub(super) struct Parsed {
     pub(super) operands: Vec<String>,
 }
 
-/// Why a command line was refused, in the words of Docker's parser.
+/// A command-line error, with the message of Docker's parser.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Wrong(pub(super) String);
 
 impl Wrong {
-    /// A word that looks like a flag and is none.
+    /// Returns the error for an unknown flag.
     pub(super) fn unknown(word: &str) -> Self {
         match word.strip_prefix("--") {
             Some(long) => Self(format!(
@@ -73,7 +73,7 @@ impl Wrong {
     }
 }
 
-/// Reads the blocks of a table; `--help` is on every command.
+/// Parses the blocks of a flag table and adds `--help`.
 pub(super) fn table(blocks: &[&'static str]) -> Vec<Flag> {
     let mut flags = Vec::new();
     let mut group = "";
@@ -109,10 +109,10 @@ pub(super) fn table(blocks: &[&'static str]) -> Vec<Flag> {
     flags
 }
 
-/// Whether a value is of a kind; the reason why not, as Docker words it.
+/// Validates a value for a flag kind. Errors use Docker's messages.
 pub(super) type Check = fn(kind: &str, value: &str) -> Result<(), String>;
 
-/// Reads a command line by a table, whose kinds `check` knows.
+/// Parses a command line against a flag table and validates the values with `check`.
 pub(super) fn parse(
     table: &[Flag],
     words: &[String],
@@ -195,11 +195,11 @@ fn explain(error: &clap::Error, table: &[Flag], words: &[String]) -> Wrong {
             .iter()
             .find(|w| w.starts_with('-') && !w.starts_with("--") && w.contains(letter))
             .map_or(named.as_str(), String::as_str);
-        // From the letter on: what stood before it was understood.
+        // Report from the unknown letter on; the earlier letters were valid.
         let tail = cluster.find(letter).map_or("", |at| &cluster[at..]);
         return Wrong(format!("unknown shorthand flag: {letter:?} in -{tail}"));
     }
-    // What is left is a value that is missing: the last word wanted one.
+    // The remaining case is a missing value for the last argument.
     let last = words.last().map_or("", String::as_str);
     if last.starts_with("--") {
         return Wrong(format!("flag needs an argument: {last}"));
@@ -230,7 +230,7 @@ impl Flags {
         self.0.contains_key(long)
     }
 
-    /// The last value given.
+    /// Returns the flag's last value.
     pub(super) fn get(&self, long: &str) -> Option<&str> {
         self.0
             .get(long)
@@ -238,12 +238,12 @@ impl Flags {
             .map(String::as_str)
     }
 
-    /// The last value given, or nothing.
+    /// Returns the flag's last value, or the empty string.
     pub(super) fn str(&self, long: &str) -> &str {
         self.get(long).unwrap_or("")
     }
 
-    /// Every value given, in order.
+    /// Returns all of the flag's values, in order.
     pub(super) fn list(&self, long: &str) -> &[String] {
         self.0.get(long).map_or(&[], Vec::as_slice)
     }
@@ -258,8 +258,7 @@ impl Flags {
             .unwrap_or(default)
     }
 
-    /// A number; checked when the line was read, so an absent one is the only
-    /// `None`.
+    /// Returns an integer flag. Values are validated during parsing, so `None` means absent.
     pub(super) fn int(&self, long: &str) -> Option<i64> {
         self.get(long).and_then(|v| parse_int(v).ok())
     }
@@ -268,17 +267,17 @@ impl Flags {
         self.get(long).and_then(|v| v.parse().ok())
     }
 
-    /// A size in bytes, of `512m` and the like.
+    /// Returns a size such as `512m` in bytes.
     pub(super) fn bytes(&self, long: &str) -> Option<i64> {
         self.get(long).and_then(|v| units::ram_in_bytes(v).ok())
     }
 
-    /// Billionths of a CPU, of `0.5` and the like.
+    /// Returns a CPU count such as `0.5` in billionths of a CPU.
     pub(super) fn nano_cpus(&self, long: &str) -> Option<i64> {
         self.get(long).and_then(|v| units::nano_cpus(v).ok())
     }
 
-    /// Nanoseconds, of `1m30s` and the like.
+    /// Returns a duration such as `1m30s` in nanoseconds.
     pub(super) fn duration(&self, long: &str) -> Option<i64> {
         self.get(long).and_then(|v| units::parse_duration(v).ok())
     }
@@ -338,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_worded_as_dockers() {
+    fn error_messages_match_docker() {
         let wrong = |line| read(line, Order::FlagsFirst).unwrap_err().0;
         assert_eq!(wrong("--foo=1 img"), "unknown flag: --foo");
         assert_eq!(wrong("-itx img"), "unknown shorthand flag: 'x' in -x");

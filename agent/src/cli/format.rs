@@ -1,14 +1,13 @@
-//! Listings: rows of named fields, printed as a table, by a template, or as
-//! JSON, a line a row.
+//! Prints rows of named fields as a table, through a template, or as one JSON object per line.
 
 use super::exit::{self, Exit, Outcome};
 use super::json::Value;
 use super::table;
 use super::template::{Scope, Template};
 
-/// What a listing's rows are.
+/// The columns and default templates of a listing.
 pub(super) struct Listing {
-    /// The Go type that messages name.
+    /// The Go type name used in template errors.
     pub(super) row_type: &'static str,
     /// The default table's template, without the word `table`.
     pub(super) columns: &'static str,
@@ -31,7 +30,7 @@ impl Row {
         self
     }
 
-    /// The column `ID`, as `--no-trunc` wants it or not.
+    /// Adds the `ID` column, shortened if `truncate` is set.
     pub(super) fn id(self, id: &str, truncate: bool) -> Self {
         let shown = match truncate {
             true => short_id(id),
@@ -40,7 +39,7 @@ impl Row {
         self.with("ID", shown)
     }
 
-    /// The labels that `.Labels` prints and `.Label "x"` looks up.
+    /// Adds the labels that `.Labels` prints and `.Label "x"` looks up.
     pub(super) fn labels(self, labels: &Value) -> Self {
         let pairs: Vec<String> = labels
             .sorted_root()
@@ -51,7 +50,7 @@ impl Row {
             .with("\0labels", labels.clone())
     }
 
-    /// Fields in order of their names, as Docker's JSON has them.
+    /// Finishes the row with its fields sorted by name, as in Docker's JSON.
     pub(super) fn done(mut self) -> Value {
         self.0.sort_by(|a, b| a.0.cmp(&b.0));
         Value::Map(self.0)
@@ -59,7 +58,7 @@ impl Row {
 }
 
 impl Listing {
-    /// The format that was asked for, or the default one.
+    /// Returns the requested format, or the default one.
     pub(super) fn choose(&self, format: &str, quiet: bool) -> String {
         match format {
             "" | "table" if quiet => self.quiet.to_owned(),
@@ -107,7 +106,7 @@ impl Listing {
     }
 }
 
-/// Blanks around the format mean nothing; `\t` and `\n` written out do.
+/// Trims spaces and expands the `\t` and `\n` escapes.
 fn unescape(format: &str) -> String {
     format
         .trim_matches(' ')
@@ -115,7 +114,7 @@ fn unescape(format: &str) -> String {
         .replace("\\n", "\n")
 }
 
-/// Docker's form of `--format` for documents: `json` or a template.
+/// Parses `--format` for a single document: `json` or a template.
 pub(super) fn document_template(format: &str) -> Outcome<Template> {
     let source = if format == "json" {
         "{{json .}}"
@@ -125,13 +124,13 @@ pub(super) fn document_template(format: &str) -> Outcome<Template> {
     Template::parse(source).map_err(|e| Exit::with_code(64, format!("template parsing error: {e}")))
 }
 
-/// The first twelve characters of an id, without the name of its hash.
+/// Returns the first 12 characters of an ID, without its algorithm prefix.
 pub(super) fn short_id(id: &str) -> String {
     let id = id.split_once(':').map_or(id, |(_, hex)| hex);
     id.chars().take(12).collect()
 }
 
-/// At most `width` characters, the last an ellipsis when some are left out.
+/// Truncates text to `width` characters, ending in an ellipsis if it was cut.
 pub(super) fn ellipsis(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
@@ -141,7 +140,7 @@ pub(super) fn ellipsis(text: &str, width: usize) -> String {
     short
 }
 
-/// `[::]:80` for what has colons itself.
+/// Joins a host and port, with brackets around an IPv6 address: `[::]:80`.
 pub(super) fn join_host_port(host: &str, port: &str) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_not_there_is_named() {
+    fn a_template_error_names_the_unknown_field() {
         let e = LISTING.text("{{.Foo}}", &rows()).unwrap_err();
         assert_eq!(
             e.message,

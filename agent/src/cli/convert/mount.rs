@@ -1,12 +1,11 @@
-//! `--mount` and `-v`.
+//! Parses `--mount` and `-v`.
 
 use serde_json::{Value, json};
 
 use super::super::literal::parse_bool;
 use super::super::units;
 
-/// Splits at commas that are not within double quotes; a doubled quote within
-/// is one quote.
+/// Splits at commas outside double quotes, as in CSV. Inside quotes, `""` is a literal quote.
 pub(in crate::cli) fn fields(text: &str) -> Result<Vec<String>, String> {
     let (mut all, mut field, mut quoted) = (Vec::new(), String::new(), false);
     let mut chars = text.chars().peekable();
@@ -35,7 +34,7 @@ pub(in crate::cli) fn fields(text: &str) -> Result<Vec<String>, String> {
     Ok(all)
 }
 
-/// Fields that may stand without a value, meaning true.
+/// Fields that mean true when given without a value.
 const SWITCHES: &[&str] = &[
     "readonly",
     "ro",
@@ -44,7 +43,7 @@ const SWITCHES: &[&str] = &[
     "bind-create-src",
 ];
 
-/// `type=bind,source=/a,target=/b,readonly` as the API's mount.
+/// Parses `type=bind,source=/a,target=/b,readonly` into the API's mount object.
 pub(in crate::cli) fn mount(text: &str) -> Result<Value, String> {
     if text.trim().is_empty() {
         return Err("value is empty".to_owned());
@@ -117,7 +116,7 @@ fn set(mount: &mut Value, key: &str, given: Option<&str>, field: &str) -> Result
     Ok(())
 }
 
-/// What the type of a mount forbids.
+/// Checks the required fields and rejects options that do not fit the mount's type.
 fn check(mount: &Value) -> Result<(), String> {
     let kind = mount["Type"].as_str().unwrap_or("");
     if kind.is_empty() {
@@ -154,7 +153,7 @@ fn check(mount: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// A source that begins with a dot is the client's, and made absolute.
+/// Resolves a source that starts with a dot against the client's working directory.
 fn absolute(path: &str) -> String {
     if !path.starts_with('.') {
         return path.to_owned();
@@ -175,7 +174,7 @@ fn absolute(path: &str) -> String {
     whole.to_string_lossy().into_owned()
 }
 
-/// What `-v` words mean: binds, and volumes without a name.
+/// Splits `-v` arguments into binds and anonymous volumes.
 pub(in crate::cli) fn volumes(words: &[String]) -> Result<(Vec<String>, Value), String> {
     let (mut binds, mut anonymous) = (Vec::new(), json!({}));
     for word in words {
@@ -232,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn short_volumes() {
+    fn parses_the_short_volume_syntax() {
         let words = ["/data", "v:/v:ro", "/h:/c"].map(str::to_owned);
         let (binds, anonymous) = volumes(&words).unwrap();
         assert_eq!(binds, ["v:/v:ro", "/h:/c"]);

@@ -1,4 +1,4 @@
-//! `--network` of `run`, and what the other flags add to its first network.
+//! Parses `--network` for `run`, and the other flags that configure the first network.
 
 use serde_json::{Map, Value, json};
 
@@ -17,7 +17,7 @@ pub(in crate::cli) struct Attachment {
     priority: i64,
 }
 
-/// Names that are modes, not networks a user made.
+/// Returns false for the built-in network modes.
 fn is_user_defined(name: &str) -> bool {
     !matches!(name, "default" | "bridge" | "host" | "none") && !name.starts_with("container:")
 }
@@ -69,7 +69,7 @@ fn address(text: &str) -> Result<String, String> {
         .map_err(|_| format!("invalid IP address: {text}"))
 }
 
-/// Six pairs of hexadecimal digits.
+/// Validates a MAC address: six pairs of hex digits.
 pub(in crate::cli) fn mac(text: &str) -> Result<String, String> {
     let text = text.trim();
     let pairs: Vec<&str> = text.split([':', '-']).collect();
@@ -84,7 +84,7 @@ pub(in crate::cli) fn mac(text: &str) -> Result<String, String> {
     }
 }
 
-/// The network mode, and the endpoints to make.
+/// Returns the network mode and the endpoint configurations.
 pub(in crate::cli) fn endpoints(flags: &Flags) -> Result<(String, Value), String> {
     let mut all = flags
         .list("network")
@@ -120,7 +120,7 @@ pub(in crate::cli) fn endpoints(flags: &Flags) -> Result<(String, Value), String
                 attachment.target
             ));
         }
-        // A single network without settings is told by the mode alone.
+        // A single network without settings needs only the network mode.
         if !(only && endpoint == json!({})) {
             endpoints.insert(attachment.target, endpoint);
         }
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_fields() {
+    fn parses_short_and_long_network_syntax() {
         assert_eq!(attachment("a").unwrap().target, "a");
         let long = attachment("name=a,alias=x,alias=y,driver-opt=k=v,ip=1.2.3.4").unwrap();
         assert_eq!((long.aliases.len(), long.ip.as_str()), (2, "1.2.3.4"));

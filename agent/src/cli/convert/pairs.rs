@@ -1,8 +1,8 @@
-//! `key=value` words: labels, options, environment, and the files of them.
+//! Parses `key=value` arguments and files for labels, options and environment variables.
 
 use std::collections::BTreeMap;
 
-/// Words as a map; a word without `=` has an empty value.
+/// Converts arguments to a map. An argument without `=` gets an empty value.
 pub(in crate::cli) fn map(words: &[String]) -> BTreeMap<String, String> {
     words
         .iter()
@@ -15,8 +15,8 @@ pub(in crate::cli) fn map(words: &[String]) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Variables from files and then from flags, in that order. A name without a
-/// value takes the client's own, or is left out when it has none.
+/// Collects variables from files and then from flags. A bare name takes its value from the client's
+/// environment. If it is unset there, a file's entry is dropped and a flag's stays bare.
 pub(in crate::cli) fn environment(
     files: &[String],
     words: &[String],
@@ -31,7 +31,7 @@ pub(in crate::cli) fn environment(
     Ok(all)
 }
 
-/// Labels from files and then from flags.
+/// Collects labels from files and then from flags.
 pub(in crate::cli) fn labels(
     files: &[String],
     words: &[String],
@@ -44,7 +44,7 @@ pub(in crate::cli) fn labels(
     Ok(map(&all))
 }
 
-/// A variable has a name.
+/// Rejects a variable without a name.
 pub(in crate::cli) fn variable_name(word: &str) -> Result<(), String> {
     if word.is_empty() || word.starts_with('=') {
         return Err(format!("invalid environment variable: {word}"));
@@ -52,7 +52,7 @@ pub(in crate::cli) fn variable_name(word: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A label has a name without blanks before it.
+/// Rejects a label whose name is empty or contains whitespace.
 pub(in crate::cli) fn label_name(word: &str) -> Result<(), String> {
     match word.split_once('=').map_or(word, |(name, _)| name) {
         "" => Err(format!("invalid label '{word}': empty name")),
@@ -63,7 +63,7 @@ pub(in crate::cli) fn label_name(word: &str) -> Result<(), String> {
     }
 }
 
-/// `NAME=VALUE`, or a bare name with the client's value put in.
+/// Returns `NAME=VALUE`, filling in a bare name from the client's environment if it is set there.
 fn variable(word: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
     variable_name(word)?;
     if word.contains('=') {
@@ -72,7 +72,7 @@ fn variable(word: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<String, 
     Ok(own(word).map_or_else(|| word.to_owned(), |value| format!("{word}={value}")))
 }
 
-/// A file larger than this is no list of variables.
+/// Maximum bytes read from an env or label file.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 fn file(path: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>, String> {
@@ -96,7 +96,7 @@ fn file(path: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>,
     lines(path, &bytes, own)
 }
 
-/// The lines of a variables file: comments and empty lines apart.
+/// Parses an env file, skipping comments and blank lines.
 fn lines(
     path: &str,
     bytes: &[u8],
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn words_become_maps() {
+    fn key_value_arguments_become_a_map() {
         let words = ["a=b=c".to_owned(), "d".to_owned()];
         assert_eq!(
             map(&words),

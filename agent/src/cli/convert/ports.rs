@@ -7,20 +7,20 @@ use std::net::IpAddr;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) struct Port {
     pub(in crate::cli) ip: String,
-    /// A number, a range to choose from, or nothing.
+    /// A host port, a range to choose from, or empty.
     pub(in crate::cli) host: String,
     pub(in crate::cli) container: u16,
     pub(in crate::cli) protocol: String,
 }
 
-/// `80` or `80-90`.
+/// Parses `80` or `80-90`.
 pub(in crate::cli) fn range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
     (first <= last).then_some((first, last))
 }
 
-/// All ports a word publishes.
+/// Parses a publish argument and expands its port range.
 pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
     let (rest, container) = word
         .rsplit_once(':')
@@ -60,7 +60,7 @@ pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
     let ports = (first..=last).map(|container| {
         let host = match hosts {
             None => String::new(),
-            // One port to be chosen from a range.
+            // A single container port with a host range: the daemon picks one host port.
             Some((host_first, host_last)) if first == last && host_first != host_last => {
                 format!("{host_first}-{host_last}")
             }
@@ -76,7 +76,7 @@ pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
     Ok(ports.collect())
 }
 
-/// The long form, `published=…,target=…`, as the short one.
+/// Converts the long form, `published=…,target=…`, to the short form.
 pub(in crate::cli) fn standard(word: &str) -> Result<String, String> {
     if !word.contains('=') {
         return Ok(word.to_owned());

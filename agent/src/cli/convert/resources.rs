@@ -1,11 +1,11 @@
-//! Limits, devices, health checks, restart policies and the like.
+//! Parses flags for limits, devices, health checks, restart policies and security options.
 
 use serde_json::{Value, json};
 
 use super::super::flags::Flags;
 use super::super::units;
 
-/// `nofile=1024:2048`.
+/// Parses a ulimit such as `nofile=1024:2048`.
 pub(in crate::cli) fn ulimit(text: &str) -> Result<Value, String> {
     const NAMES: &[&str] = &[
         "core",
@@ -61,7 +61,7 @@ fn is_device_mode(mode: &str) -> bool {
     !mode.is_empty() && mode.chars().all(|c| "rwm".contains(c) && distinct(c))
 }
 
-/// `/dev/a[:/dev/b][:rwm]`.
+/// Parses `/dev/a[:/dev/b][:rwm]`.
 pub(in crate::cli) fn device(text: &str) -> Result<Value, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (host, container, mode) = match parts.as_slice() {
@@ -82,7 +82,7 @@ pub(in crate::cli) fn device(text: &str) -> Result<Value, String> {
     Ok(json!({ "PathOnHost": host, "PathInContainer": container, "CgroupPermissions": mode }))
 }
 
-/// `c 1:3 rwm`.
+/// Validates a device cgroup rule such as `c 1:3 rwm`.
 pub(in crate::cli) fn device_rule(text: &str) -> Result<(), String> {
     let valid = || {
         let mut words = text.split(' ');
@@ -102,7 +102,7 @@ pub(in crate::cli) fn device_rule(text: &str) -> Result<(), String> {
     valid().ok_or_else(|| format!("invalid device cgroup format '{text}'"))
 }
 
-/// `/dev/sda:200`.
+/// Parses a device weight such as `/dev/sda:200`.
 pub(in crate::cli) fn weight_device(text: &str) -> Result<Value, String> {
     let (path, weight) = text
         .split_once(':')
@@ -117,7 +117,7 @@ pub(in crate::cli) fn weight_device(text: &str) -> Result<Value, String> {
     }
 }
 
-/// `/dev/sda:1mb` or, counted, `/dev/sda:100`.
+/// Parses a device rate: `/dev/sda:1mb` if `bytes` is set, or an IOPS count such as `/dev/sda:100`.
 pub(in crate::cli) fn rate_device(text: &str, bytes: bool) -> Result<Value, String> {
     let (path, rate) = text
         .split_once(':')
@@ -138,7 +138,7 @@ pub(in crate::cli) fn rate_device(text: &str, bytes: bool) -> Result<Value, Stri
     Ok(json!({ "Path": path, "Rate": rate }))
 }
 
-/// `--gpus all`, `2`, or `device=0,capabilities=…`.
+/// Parses `--gpus`: `all`, `2` or `device=0,capabilities=…`.
 pub(in crate::cli) fn gpus(text: &str) -> Result<Value, String> {
     let mut request = json!({ "Driver": "", "Count": 0, "DeviceIDs": null, "Capabilities": [["gpu"]], "Options": {} });
     let count = |text: &str| match text {
@@ -174,7 +174,7 @@ pub(in crate::cli) fn gpus(text: &str) -> Result<Value, String> {
     Ok(request)
 }
 
-/// `no`, `always`, `unless-stopped`, `on-failure[:n]`; the daemon judges the name.
+/// Parses `no`, `always`, `unless-stopped` or `on-failure[:n]`. The daemon validates the name.
 pub(in crate::cli) fn restart_policy(text: &str) -> Result<Value, String> {
     if text.is_empty() {
         return Ok(json!({ "Name": "", "MaximumRetryCount": 0 }));
@@ -194,7 +194,7 @@ pub(in crate::cli) fn restart_policy(text: &str) -> Result<Value, String> {
     Ok(json!({ "Name": name, "MaximumRetryCount": count }))
 }
 
-/// The health check that `--health-*` and `--no-healthcheck` ask for.
+/// Builds the health check from `--health-*` and `--no-healthcheck`.
 pub(in crate::cli) fn health(flags: &Flags) -> Result<Option<Value>, String> {
     let command = flags.str("health-cmd");
     let numbers = [
@@ -244,8 +244,8 @@ pub(in crate::cli) fn health(flags: &Flags) -> Result<Option<Value>, String> {
     Ok(Some(health))
 }
 
-/// Security options, a seccomp profile's file read in. The second is whether
-/// the masked and read-only paths are lifted.
+/// Returns the security options with any seccomp profile file inlined, and whether
+/// `systempaths=unconfined` disables the masked and read-only paths.
 pub(in crate::cli) fn security(words: &[String]) -> Result<(Vec<String>, bool), String> {
     let (mut all, mut lifted) = (Vec::new(), false);
     for word in words {
@@ -276,7 +276,7 @@ pub(in crate::cli) fn security(words: &[String]) -> Result<(Vec<String>, bool), 
     Ok((all, lifted))
 }
 
-/// `host:ip`; the address may be `host-gateway`.
+/// Parses `host:ip`. The address may be `host-gateway`.
 pub(in crate::cli) fn extra_host(text: &str) -> Result<String, String> {
     let bad = || format!("bad format for add-host: {text:?}");
     let (name, address) = text
@@ -293,7 +293,7 @@ pub(in crate::cli) fn extra_host(text: &str) -> Result<String, String> {
     Ok(format!("{name}:{plain}"))
 }
 
-/// Namespaced kernel settings a container may have.
+/// Accepts only the namespaced sysctls that a container may set.
 pub(in crate::cli) fn sysctl(text: &str) -> Result<(), String> {
     const NAMES: &[&str] = &[
         "kernel.msgmax",

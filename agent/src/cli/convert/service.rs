@@ -1,12 +1,12 @@
-//! Words of service flags: ports, preferences, secrets, resources, command
-//! lines, capabilities.
+//! Parses the values of service flags: ports, placement preferences, secrets, resources, command
+//! lines and capabilities.
 
 use serde_json::{Value, json};
 
 use super::mount::fields;
 use super::ports;
 
-/// The ports a `--publish` of a service means, in the long or short form.
+/// Parses a service's `--publish` in the long or short form.
 pub(in crate::cli) fn publish(text: &str) -> Result<Vec<Value>, String> {
     if text.contains('=') {
         return publish_long(text).map(|port| vec![port]);
@@ -30,7 +30,7 @@ pub(in crate::cli) fn publish(text: &str) -> Result<Vec<Value>, String> {
                 "PublishedPort": published,
                 "PublishMode": "ingress",
             });
-            // Docker's client refuses any.
+            // skep extension: Docker's client rejects a host IP here.
             if !port.ip.is_empty() && port.ip != "0.0.0.0" {
                 one["HostIP"] = port.ip.as_str().into();
             }
@@ -75,7 +75,7 @@ fn publish_long(text: &str) -> Result<Value, String> {
     Ok(port)
 }
 
-/// `spread=node.labels.zone`.
+/// Parses a placement preference such as `spread=node.labels.zone`.
 pub(in crate::cli) fn preference(text: &str) -> Result<Value, String> {
     match text.split_once('=') {
         Some(("spread", label)) => Ok(json!({ "Spread": { "SpreadDescriptor": label } })),
@@ -86,13 +86,13 @@ pub(in crate::cli) fn preference(text: &str) -> Result<Value, String> {
     }
 }
 
-/// What a `--secret` or `--config` names, and how its file is shown.
+/// The source of a `--secret` or `--config`, and its target file's settings.
 pub(in crate::cli) struct FileReference {
     pub(in crate::cli) source: String,
     pub(in crate::cli) file: Value,
 }
 
-/// A name, or `source=…,target=…,uid=…,gid=…,mode=…`.
+/// Parses a name, or `source=…,target=…,uid=…,gid=…,mode=…`.
 pub(in crate::cli) fn file_reference(text: &str) -> Result<FileReference, String> {
     let (mut source, mut target) = (String::new(), String::new());
     let mut file = json!({ "UID": "0", "GID": "0", "Mode": 0o444 });
@@ -136,7 +136,7 @@ pub(in crate::cli) fn file_reference(text: &str) -> Result<FileReference, String
     Ok(FileReference { source, file })
 }
 
-/// `KIND=N`, or a named resource.
+/// Parses `KIND=N`. Rejects named resources.
 pub(in crate::cli) fn generic_resource(text: &str) -> Result<Value, String> {
     let (kind, value) = text
         .split_once('=')
@@ -148,7 +148,7 @@ pub(in crate::cli) fn generic_resource(text: &str) -> Result<Value, String> {
     }
 }
 
-/// Splits a command line as a shell does: blanks, quotes, backslashes.
+/// Splits a command line like a shell, honoring whitespace, quotes and backslashes.
 pub(in crate::cli) fn command_line(text: &str) -> Result<Vec<String>, String> {
     let (mut words, mut word) = (Vec::new(), None::<String>);
     let mut chars = text.chars();
@@ -177,7 +177,7 @@ pub(in crate::cli) fn command_line(text: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// `cap_net_admin` and `NET_ADMIN` alike as `CAP_NET_ADMIN`.
+/// Normalizes `cap_net_admin` and `NET_ADMIN` to `CAP_NET_ADMIN`.
 pub(in crate::cli) fn capability(text: &str) -> String {
     let upper = text.trim().to_uppercase();
     match upper.as_str() {
@@ -187,7 +187,7 @@ pub(in crate::cli) fn capability(text: &str) -> String {
     }
 }
 
-/// `config://…`, `file://…` or `registry://…`.
+/// Parses `config://…`, `file://…` or `registry://…`.
 pub(in crate::cli) fn credential_spec(text: &str) -> Result<Value, String> {
     match text.split_once("://") {
         _ if text.is_empty() => Ok(json!({})),
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_short_and_long() {
+    fn parses_short_and_long_publish_syntax() {
         assert_eq!(
             publish("8080:80").unwrap(),
             [

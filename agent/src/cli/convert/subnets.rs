@@ -1,11 +1,11 @@
-//! `network create`'s subnets, ranges and gateways into the API's list.
+//! Converts the subnets, ranges and gateways of `network create` to the API's IPAM config.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-/// An address range.
+/// A CIDR prefix.
 #[derive(Clone, Copy)]
 struct Prefix {
     address: IpAddr,
@@ -41,7 +41,7 @@ impl Prefix {
     }
 }
 
-/// Puts each range, gateway and reserved address to the subnet it is in.
+/// Assigns each range, gateway and auxiliary address to the subnet that contains it.
 pub(in crate::cli) fn plan(
     subnets: &[String],
     ranges: &[String],
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_go_to_their_subnet() {
+    fn ranges_and_gateways_are_assigned_to_their_subnet() {
         let planned = of(
             &["10.1.0.0/16", "10.2.0.0/16"],
             &["10.2.3.0/24"],
