@@ -1,8 +1,7 @@
-//! How a thread of its own waits for a future: by sleeping.
+//! Blocks a dedicated thread on a future by parking the thread.
 //!
-//! smol's own way has every waiting thread take turns at the reactor, and
-//! wakes whoever is there for every timer that is set. A thread that has no
-//! sockets need not pay for that.
+//! With smol's `block_on`, every blocked thread takes turns running the reactor, and each new timer
+//! wakes the thread that is running it. A thread without sockets can avoid that cost.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,7 +9,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Instant;
 
-/// Has this thread wait for a future until a moment. `None`: that came first.
+/// Blocks this thread until `future` completes. Returns `None` if the deadline `until` passes
+/// first.
 pub(super) fn wait<T>(future: impl Future<Output = T>, until: Option<Instant>) -> Option<T> {
     let waker = Waker::from(Arc::new(Sleeping(thread::current())));
     let mut context = Context::from_waker(&waker);
@@ -19,7 +19,7 @@ pub(super) fn wait<T>(future: impl Future<Output = T>, until: Option<Instant>) -
         if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
             return Some(value);
         }
-        // Woken since, it goes on at once.
+        // `park` returns immediately if the waker was called since the poll.
         match until.map(|until| until.saturating_duration_since(Instant::now())) {
             None => thread::park(),
             Some(left) if left.is_zero() => return None,
@@ -28,7 +28,7 @@ pub(super) fn wait<T>(future: impl Future<Output = T>, until: Option<Instant>) -
     }
 }
 
-/// A thread that waits.
+/// A waker that unparks a thread.
 struct Sleeping(Thread);
 
 impl Wake for Sleeping {
@@ -47,7 +47,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_wait_ends_by_its_future_or_by_its_time() {
+    fn wait_ends_when_the_future_completes_or_the_deadline_passes() {
         let soon = Instant::now() + Duration::from_millis(20);
         assert_eq!(wait(std::future::pending::<()>(), Some(soon)), None);
         assert!(Instant::now() >= soon);

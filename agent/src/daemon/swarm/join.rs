@@ -1,7 +1,7 @@
-//! `swarm join`: this node asks managers to be taken in.
+//! `swarm join`: requests admission to a swarm from its managers.
 //!
-//! Docker's way: the asker waits for some seconds, and the node goes on asking
-//! after that; a refusal ends it.
+//! As in Docker, the client waits for a limited time, and the node keeps trying in the background
+//! after that. A rejection ends the attempt.
 
 use super::place::Place;
 use super::{Swarm, already, lock};
@@ -17,33 +17,33 @@ use smol::future::FutureExt as _;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Docker's: how long `swarm join` waits.
+/// How long `swarm join` waits, the same as in Docker.
 const PATIENCE: Duration = Duration::from_secs(20);
 const TIMEOUT: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
-/// Between two rounds of asking every manager named.
+/// Delay between rounds of trying all the given managers.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
-/// Between two looks at whether this node has become a manager.
+/// Poll interval while waiting for this node to become a manager.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Managers named in one request; each may cost a handshake's time.
+/// Maximum number of manager addresses in one request. Each may cost a handshake timeout.
 const REMOTES_MAX: usize = 16;
-/// Said by TLS when the token is another swarm's.
+/// Part of the TLS error when the token belongs to another swarm.
 const WRONG_CA: &str = "remote CA does not match fingerprint";
-/// Said by TLS when a worker is asked.
+/// Part of the TLS error when the remote node is a worker.
 const NO_MANAGER: &str = "is no manager";
 
-/// A join that is under way, or how the last one ended.
+/// The state of the current join attempt, or the result of the last one.
 #[derive(Default)]
 pub(super) enum Joining {
     #[default]
     No,
     Pending {
-        /// Ends with this.
+        /// The join task. Dropping it cancels the attempt.
         _task: Task<()>,
         managers: Vec<String>,
-        /// Why it is not in yet.
+        /// The last error of the attempt.
         trouble: String,
     },
-    /// The reason, until somebody tries again.
+    /// The error message, kept until the next attempt.
     Failed(String),
 }
 
@@ -53,7 +53,7 @@ impl Joining {
     }
 }
 
-/// A request that was read.
+/// A validated join request.
 struct Plan {
     token: JoinToken,
     remotes: Vec<String>,
@@ -95,7 +95,7 @@ impl Plan {
 }
 
 impl Swarm {
-    /// Resolves when this node is in, was refused, or after Docker's patience.
+    /// Starts a join, and waits until this node is admitted or rejected, or `PATIENCE` elapses.
     pub(in super::super) async fn join(&self, request: JoinRequest) -> Result<()> {
         if self.member().is_some() {
             return Err(already());
@@ -129,7 +129,7 @@ impl Swarm {
         answered.or(late).await
     }
 
-    /// Ends a join that is under way. Returns whether there was one.
+    /// Cancels a join in progress. Returns whether there was one.
     pub(super) async fn cancel_join(&self) -> bool {
         let pending = {
             let mut joining = lock(&self.0.joining);
@@ -157,7 +157,7 @@ impl Swarm {
                 Joining::Failed(error.message.clone())
             }
         };
-        // Its own task is in there: nothing is done after.
+        // The old state owns this very task, so detach it: dropping it would cancel the rest.
         let before = std::mem::replace(&mut *lock(&self.0.joining), next);
         if let Joining::Pending { _task: task, .. } = before {
             task.detach();
@@ -173,7 +173,7 @@ impl Swarm {
         let _ = told.try_send(result);
     }
 
-    /// Asks every manager named, round after round.
+    /// Tries the given managers repeatedly, until one admits or rejects this node.
     async fn knock(&self, plan: &Plan) -> Result<NodeRole> {
         let mut is_told = false;
         loop {
@@ -195,7 +195,7 @@ impl Swarm {
         }
     }
 
-    /// `Kind::Unavailable`: to be tried again.
+    /// Tries each address of one manager. The caller should retry on `Kind::Unavailable`.
     async fn knock_at(&self, plan: &Plan, remote: &str) -> Result<NodeRole> {
         for addr in resolve(remote, self.0.flags.listen.port()).await? {
             let JoinRequest {
@@ -242,15 +242,14 @@ impl Swarm {
                 true => Error::unavailable(reason),
                 false => Error::invalid(reason),
             }),
-            // Of who asks without a token only.
+            // Managers send this only for requests without a token.
             Ok(JoinAnswer::NotAMember) => Err(Error::unavailable("the token was not looked at")),
             Err(error) if error.message.contains(WRONG_CA) => Err(Error::invalid(format!(
                 "{WRONG_CA}. Expected: {}: the token is another swarm's, or older than its root \
                  certificate",
                 token.digest
             ))),
-            // It must not get a manager's token to see: a worker's board may
-            // have been stolen.
+            // A worker may be compromised, so it must never see a manager token.
             Err(error) if error.message.contains(NO_MANAGER) => Err(Error::invalid(format!(
                 "the node at {addr} is a worker: a node joins through a manager (\"docker swarm join-token worker\" on one shows the command)",
             ))),
@@ -279,8 +278,8 @@ impl Swarm {
         Ok(role)
     }
 
-    /// Resolves when this node has the tables that a manager has: who joined
-    /// one asks it next.
+    /// Waits until this node has a manager's cluster state, because the user's next command may
+    /// need it.
     async fn managing(&self) {
         while !self.0.spine.view(|view| view.is_manager()).await {
             smol::Timer::after(LOOK_EVERY).await;
@@ -288,7 +287,7 @@ impl Swarm {
     }
 }
 
-/// The addresses of `HOST[:PORT]`.
+/// Resolves `HOST[:PORT]` to socket addresses.
 async fn resolve(remote: &str, port: u16) -> Result<Vec<SocketAddr>> {
     let has_port = remote.parse::<SocketAddr>().is_ok()
         || (remote.rsplit_once(':'))
@@ -298,7 +297,7 @@ async fn resolve(remote: &str, port: u16) -> Result<Vec<SocketAddr>> {
         (false, Ok(ip)) => SocketAddr::new(ip, port).to_string(),
         (false, Err(_)) => format!("{remote}:{port}"),
     };
-    // Not smol's: its threads do not come back where the system once refused one.
+    // Not smol's thread pool, which does not recover after a failure to spawn a thread.
     let found = crate::threads::unblock(move || crate::lookup::address(&named)).await;
     found.map_err(|e| Error::unavailable(format!("{remote}: {e}")))
 }
@@ -308,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managers_may_be_named_with_a_port_or_without() {
+    fn manager_addresses_resolve_with_or_without_a_port() {
         let of = |remote: &str| {
             let found = smol::future::block_on(resolve(remote, 2377)).expect(remote);
             found.first().map(ToString::to_string)
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_before_anybody_is_asked() {
+    fn join_requests_are_validated_before_contacting_a_manager() {
         let refused = |request: JoinRequest| Plan::of(request).err().map(|e| e.message);
         assert_eq!(
             refused(JoinRequest::default()).as_deref(),

@@ -1,4 +1,4 @@
-//! Parting: for good, or until the agent is started again.
+//! `swarm leave`, and the leadership handover when the agent stops.
 
 use super::place::Place;
 use super::{Swarm, lock};
@@ -6,16 +6,16 @@ use crate::error::Result;
 use skep_control::engine::{Answer, Input, Request};
 use std::time::Duration;
 
-/// For the last words to be on their way before the port closes.
+/// Delay that lets the final messages go out before the port closes.
 const LAST_WORDS: Duration = Duration::from_millis(200);
-/// A leader hands over in a few round trips and one write of two disks; who
-/// waits longer finds nobody to hand over to.
+/// Timeout for a leadership transfer, which takes a few round trips and one write on each of two
+/// disks. If it takes longer, no other manager is available.
 const HANDOVER: Duration = Duration::from_secs(1);
-/// Between two looks at whether it has.
+/// Poll interval while waiting for the transfer.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 impl Swarm {
-    /// Leaves the swarm, or ends a join that is under way.
+    /// Leaves the swarm, or cancels a join in progress.
     pub(in super::super) async fn leave(&self, force: bool) -> Result<Answer> {
         if self.cancel_join().await {
             return Ok(Answer::Done);
@@ -25,11 +25,11 @@ impl Swarm {
         let asked = self.0.spine.request(Request::SwarmLeave { force }).await;
         let is_in = self.0.spine.view(|view| view.is_member()).await;
         let answer = match asked {
-            // The engine left the last time, and the disk did not take it.
+            // The engine left in an earlier attempt, but removing the membership from disk failed.
             Err(_) if !is_in && self.member().is_some() => Answer::Done,
             asked => asked?,
         };
-        // The engine has forgotten the cluster and says good-bye.
+        // The engine has dropped the cluster state and is sending its leave messages.
         smol::Timer::after(LAST_WORDS).await;
         let swarm = self.clone();
         let was_locked = self.is_locked();
@@ -53,8 +53,8 @@ impl Swarm {
         Ok(answer)
     }
 
-    /// The agent ends: a leader hands over first. If the containers run on,
-    /// the others are told that it is back soon.
+    /// Prepares for the agent's exit. A leader transfers leadership first. If the containers keep
+    /// running (`is_back_soon`), the peers are notified that this node will return shortly.
     pub(in super::super) async fn hand_over(&self, is_back_soon: bool) {
         if self.transport().is_none() {
             return;

@@ -1,22 +1,30 @@
-//! This node among others: how it gets into a swarm, stays in and leaves.
+//! Swarm membership: how this node joins a swarm, stays in it and leaves.
 //!
-//! Owns the identity and the one port, which is open only while this node is
-//! in a swarm or asks to be. Invariants: membership changes one at a time, and
-//! is durable before anybody is told of it; the engine's loop is never kept
-//! waiting by the network. What nodes say to each other is the engine's.
+//! Owns the node's identity and the swarm's single UDP port, which is open only while this
+//! node is a member or is joining. The engine defines the messages between nodes.
+//!
+//! Invariants:
+//! - Membership changes happen one at a time, and are durable before they are announced.
+//! - The engine loop never blocks on the network.
 //!
 //! ```text
-//!   port     the transport: open, closed, its events to the engine
-//!   place    where it listens, where others find it
-//!   found    `swarm init`             join     `swarm join`
-//!   admit    a manager's answer       certify  certificates of its own
-//!   watch    addresses that change    leave    and how a leader stops
-//!   dial     streams to others' APIs  sign     by the swarm's key, or by servers outside
-//!   frames   between containers, where they go in datagrams
-//!   rotate   another root certificate    facts   what `info` says, who is where
-//!   removed  how a node hears that it is out
-//!   files    secrets and configs for tasks     images   those of other nodes
-//!   autolock what lies sealed on the disk; `swarm unlock`
+//!   port      opens and closes the transport, and dispatches its events
+//!   place     listen and advertise addresses
+//!   found     `swarm init`
+//!   join      `swarm join`
+//!   admit     a manager's handling of certificate requests
+//!   certify   renewal of this node's certificate
+//!   watch     detects address changes
+//!   leave     `swarm leave`, and leadership handover on exit
+//!   dial      streams to other nodes' APIs
+//!   sign      signs certificates with the swarm's CA key or an external CA
+//!   frames    container traffic tunnelled in QUIC datagrams
+//!   rotate    root CA rotation
+//!   facts     swarm status for `info`, and task locations
+//!   removed   detects that this node was removed
+//!   files     secrets and configs for tasks
+//!   images    peer-to-peer image transfer
+//!   autolock  encryption of keys at rest, and `swarm unlock`
 //! ```
 
 mod about;
@@ -51,7 +59,7 @@ use skep_control::model::{Labels, NodeDescription};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The node's place among others; clones are the same.
+/// A cloneable handle to this node's swarm membership state.
 #[derive(Clone)]
 pub(super) struct Swarm(Arc<Shared>);
 
@@ -62,37 +70,37 @@ pub(super) struct Shared {
     /// The engine labels that the agent measured last.
     labels: Mutex<Labels>,
     identity: Mutex<Identity>,
-    /// Held by who changes its secrets, and taken before it.
+    /// Held while changing the identity's secrets. Lock it before `identity`.
     secrets: Mutex<()>,
-    /// Open while this node is in a swarm, or asks to be.
+    /// Open while this node is a member of a swarm or is joining one.
     port: Mutex<Option<port::Port>>,
     place: Mutex<Option<place::Place>>,
-    /// Streams of other nodes, to this node's API.
+    /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
     ferries: Ferries,
     images: images::Images,
     joining: Mutex<join::Joining>,
-    /// Whether it was removed, as far as is known.
+    /// What this node knows about its own removal from the swarm.
     removal: Mutex<removed::Removal>,
-    /// Whether its certificate has run out by others' clocks.
+    /// Reports from managers that this node's certificate has expired.
     expiry: Mutex<certify::Expiry>,
-    /// What keeps this node out of its swarm, for people.
+    /// A user-facing description of what prevents this node from participating in its swarm.
     trouble: Mutex<Option<String>>,
-    /// What the engine said last; `None` before it did.
+    /// The engine's latest trust configuration. `None` until the engine has sent one.
     trust: Mutex<Option<Trust>>,
-    /// Something about certificates may have changed.
+    /// Wakes the certificate renewal task.
     news: (Sender<()>, Receiver<()>),
-    /// What is still to be sealed, and how.
+    /// Pending changes to the encryption of this node's keys.
     sealing: Mutex<autolock::Sealing>,
-    /// There is something to be sealed.
+    /// Wakes the task that applies `sealing`.
     to_seal: (Sender<()>, Receiver<()>),
-    /// Held by who changes the membership.
+    /// Held while changing the membership.
     turn: smol::lock::Mutex<()>,
 }
 
-/// What other nodes reach here.
+/// The parts of this node that other nodes can access.
 pub(super) struct Others {
-    /// Takes their streams to this node's API.
+    /// Passes their streams to this node's API server.
     pub(super) streams: Sender<PeerStream>,
     pub(super) ferries: Ferries,
     pub(super) images: skep_images::Store,
@@ -135,9 +143,9 @@ impl Swarm {
         swarm
     }
 
-    /// Begins: goes among the others unless this node is locked.
+    /// Starts the background tasks and, unless this node is locked, connects to the swarm.
     pub(super) fn start(&self) {
-        // The membership says most of it, too: no reason to stay away for ever.
+        // The membership has most of this information too, so an error is not fatal.
         let place = place::Place::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
             log::error!("{error}; this node listens where its flags say");
             None
@@ -153,8 +161,8 @@ impl Swarm {
         }
     }
 
-    /// Talks to the others if there are any, and keeps the certificate and the
-    /// address right from now on.
+    /// Opens the port if this node is a member, and starts the tasks that keep its certificate and
+    /// address current.
     fn go_in(&self) {
         let swarm = self.clone();
         crate::threads::spawn(async move {
@@ -172,8 +180,8 @@ impl Swarm {
         lock(&self.0.identity).member().cloned()
     }
 
-    /// Makes a membership durable and shows it to the others from now on. For
-    /// who holds the turn.
+    /// Stores a membership durably and starts presenting it to peers. The caller must hold the
+    /// `turn` lock.
     async fn enter(&self, member: Membership) -> Result<()> {
         let swarm = self.clone();
         crate::threads::unblock(move || {
@@ -192,7 +200,7 @@ impl Swarm {
     }
 
     fn ring(&self) {
-        // One that waits already is enough.
+        // One pending wake-up is enough.
         let _ = self.0.news.0.try_send(());
     }
 
@@ -202,7 +210,7 @@ impl Swarm {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half-made by a panic that would end the agent anyway.
+    // Poisoning can be ignored, because a panic ends the agent anyway.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

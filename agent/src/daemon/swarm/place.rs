@@ -1,9 +1,11 @@
-//! Where this node listens, and where others find it.
+//! This node's listen, advertise and data path addresses.
 //!
-//! Owns `DATA/node/place`: what `swarm init` or `swarm join` was told, kept as
-//! long as the membership. Invariant: an address that the operator gave and
-//! that is none of this machine's (a router forwards it) is never changed;
-//! any other follows the machine to another network.
+//! Owns `DATA/node/place`, which stores the addresses given to `swarm init` or `swarm join` for as
+//! long as the membership lasts.
+//!
+//! Invariant: a user-specified address that is not local (a router forwards it), or that comes from
+//! the agent's flags or the listen address, never changes. Any other address follows the host to a
+//! new network.
 
 use super::super::{Flags, address};
 use super::{Swarm, lock};
@@ -13,30 +15,30 @@ use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// What Docker's client always sends unless it is told otherwise: no wish.
+/// The value that Docker's client sends by default. It is treated as unspecified.
 const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
 
-/// What was wished.
+/// The addresses of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
-    /// The one UDP port.
+    /// The address of the swarm's single UDP port.
     pub(super) listen: SocketAddr,
-    /// Where others reach this node, as of now.
+    /// The current advertise address.
     pub(super) addr: SocketAddr,
-    /// An interface that leads, when one was named.
+    /// The interface to take the address from, if the user specified one.
     interface: Option<String>,
-    /// Not to be changed.
+    /// Whether `addr` must never be updated automatically.
     is_fixed: bool,
-    /// Where containers' traffic to other nodes goes; `None`: to `addr`.
+    /// The address for container traffic between nodes. `None` means `addr`.
     pub(super) data_path: Option<IpAddr>,
 }
 
 impl Place {
-    /// Of a request's wishes, empty ones being the flags' to say. `towards`
-    /// is somebody that is to be reached from there.
+    /// Builds the addresses from a request. Empty values default to the agent's flags. `towards` is
+    /// a peer that is used to select the source address.
     ///
     /// # Errors
-    /// When a wish is no address and no interface.
+    /// Fails if a value is neither an IP address nor an interface.
     pub(super) fn of(
         listen: &str,
         advertise: &str,
@@ -72,16 +74,15 @@ impl Place {
         })
     }
 
-    /// With containers' traffic at an address or an interface of its own, if
-    /// the wish is not empty.
+    /// Sets the data path address from an IP address or interface name, unless `wish` is empty.
     ///
     /// # Errors
-    /// When it is neither of them, or has a port.
+    /// Fails if the value is neither of these, or has a port.
     pub(super) fn with_data_path(mut self, wish: &str) -> Result<Self> {
         if wish.is_empty() {
             return Ok(self);
         }
-        // Docker's words.
+        // Docker's error text.
         const BAD: &str = "data path address must be a non-zero IP address or network interface (without a port number)";
         let wished = address::wished(wish, 0)
             .map_err(|e| Error::invalid(format!("{BAD}: {e}")))?
@@ -93,7 +94,7 @@ impl Place {
         Ok(self)
     }
 
-    /// Of which nothing more is known.
+    /// Creates a `Place` from only the listen and advertise addresses.
     pub(super) fn at(listen: SocketAddr, addr: SocketAddr) -> Self {
         Self {
             listen,
@@ -104,17 +105,16 @@ impl Place {
         }
     }
 
-    /// Where others find this node now, if that is not where it was.
+    /// Returns the new addresses if the advertise address is no longer local and may be changed.
     pub(super) fn moved(&self) -> Option<Self> {
         if self.is_fixed || address::is_own(self.addr.ip()) {
             return None;
         }
-        // Others may have one family only: the one by which they know it.
+        // Keep the address family: peers may support only the one that they already use.
         let is_v6 = self.addr.is_ipv6();
         let interface = self.interface.as_deref();
         let of_interface = interface.and_then(|name| address::of_interface(name, is_v6));
-        // Nowhere to be found now: the cable is out, and the old address is
-        // as good as any.
+        // If there is no address at all, the cable is unplugged, so keep the old one.
         let ip = of_interface.or_else(|| address::outward(is_v6))?;
         Some(Self {
             addr: SocketAddr::new(ip, self.addr.port()),
@@ -126,19 +126,19 @@ impl Place {
         disk::read_record(&path(data_dir))
     }
 
-    /// Durable when it returns.
+    /// Writes the addresses to disk and syncs them.
     pub(super) fn save(&self, data_dir: &Path) -> Result<()> {
         disk::write_record(&path(data_dir), self, Durability::Synced)
     }
 
     pub(super) fn forget(data_dir: &Path) {
-        // It says nothing without the membership.
+        // A leftover file has no effect without the membership.
         let _ = std::fs::remove_file(path(data_dir));
     }
 }
 
 impl Swarm {
-    /// Where containers' traffic to other nodes goes, if the operator said.
+    /// Returns the data path address, if the user specified one.
     pub(in super::super) fn data_path(&self) -> Option<IpAddr> {
         lock(&self.0.place).as_ref()?.data_path
     }
@@ -152,7 +152,7 @@ fn specific(ip: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)
 }
 
-/// `IP`, `IP:PORT` or an interface, either of them.
+/// Parses a listen address: an IP address or interface name, with an optional port.
 fn listening(wish: &str, default: SocketAddr) -> Result<SocketAddr> {
     if wish.is_empty() || wish == LISTEN_DEFAULT {
         return Ok(default);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clients_default_is_no_wish() {
+    fn the_clients_default_listen_address_counts_as_unspecified() {
         let flags = ["--listen", "127.0.0.1:7000"];
         let place = of(&flags, LISTEN_DEFAULT, "");
         assert_eq!(place.listen.to_string(), "127.0.0.1:7000");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_traffic_may_go_elsewhere() {
+    fn parses_and_validates_the_data_path_address() {
         let place = |wish: &str| of(&[], "", "127.0.0.1").with_data_path(wish);
         let elsewhere = |wish: &str| place(wish).expect("a place").data_path;
         assert_eq!(elsewhere(""), None);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_router_forwards_stays() {
+    fn a_forwarded_address_stays_and_a_vanished_local_one_is_replaced() {
         let forwarded = of(&[], "", "203.0.113.9:99");
         assert_eq!(forwarded.addr.to_string(), "203.0.113.9:99");
         assert_eq!(forwarded.moved(), None);

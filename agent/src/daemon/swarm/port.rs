@@ -1,7 +1,7 @@
-//! The one port: opened, closed, and what comes and goes through it.
+//! Opens and closes the swarm's UDP port, and passes messages between the transport and the engine.
 //!
-//! Invariant: the engine's loop hands over what it sends and goes on; what
-//! comes in waits for the engine, so that QUIC has the sender wait.
+//! Invariant: sending never blocks the engine loop. Incoming messages wait for the engine, so QUIC
+//! flow control slows down the sender.
 
 use super::{Swarm, lock};
 use crate::backend::PeerStream;
@@ -17,19 +17,19 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// Events that wait for the engine; each is a message that was taken in.
+/// Maximum number of transport events queued for the engine. Each holds one received message.
 const EVENTS_MAX: usize = 256;
-/// Between two tries of a port that is taken.
+/// Delay between attempts to bind a port that is in use.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// A port that is open.
+/// The open transport and the task that dispatches its events.
 pub(super) struct Port {
     pub(super) transport: Transport,
     _pump: Task<()>,
 }
 
 impl Swarm {
-    /// Sends what the engine wants sent; never waits.
+    /// Sends the engine's messages and applies its trust changes. Never blocks.
     pub(in super::super) fn carry_out(
         &self,
         sends: &[Send],
@@ -39,7 +39,7 @@ impl Swarm {
         if sends.is_empty() && datagrams.is_empty() && trust.is_none() {
             return;
         }
-        // First, for a port that is opened now reads it.
+        // Store this first, because a concurrent `open` reads it.
         if let Some(trust) = &trust {
             *lock(&self.0.trust) = Some(trust.clone());
         }
@@ -68,17 +68,17 @@ impl Swarm {
         port.as_ref().map(|port| port.transport.clone())
     }
 
-    /// What gets through to other nodes, where it is less than usual.
+    /// Returns the path MTU to each node for which it is lower than usual.
     pub(in super::super) fn narrow_paths(&self) -> BTreeMap<IpAddr, u32> {
         let transport = self.transport();
         let paths = transport.map(|transport| transport.narrow_paths());
         paths.unwrap_or_default()
     }
 
-    /// Opens the port unless it is open.
+    /// Opens the port if it is not open yet.
     ///
     /// # Errors
-    /// When it is taken.
+    /// Fails if the port is in use.
     pub(super) fn open(
         &self,
         listen: SocketAddr,
@@ -104,7 +104,7 @@ impl Swarm {
                 "cannot listen on udp {listen} (see --listen of skep agent)"
             ))
         })?;
-        // Who was removed stays out over a restart.
+        // Removed nodes must still be rejected after a restart.
         if let Some(trust) = &*lock(&self.0.trust) {
             transport.trust(trust)?;
         }
@@ -115,7 +115,7 @@ impl Swarm {
         Ok(transport)
     }
 
-    /// Shows the others the membership as it is now.
+    /// Makes the transport present the current membership certificate to peers.
     pub(super) fn show(&self) -> Result<()> {
         match (self.transport(), self.member()) {
             (Some(transport), Some(member)) => transport.present(Some(&member)),
@@ -123,7 +123,7 @@ impl Swarm {
         }
     }
 
-    /// Says good-bye and closes the port.
+    /// Closes the connections gracefully, and then the port.
     pub(in super::super) async fn close(&self) {
         let port = lock(&self.0.port).take();
         if let Some(port) = port {
@@ -131,8 +131,8 @@ impl Swarm {
         }
     }
 
-    /// Opens the port of a node that is a member already, however long it is
-    /// taken: what runs on the node does not wait for it.
+    /// Opens the port of an existing member, retrying for as long as it is in use. The node's
+    /// containers do not wait for this.
     pub(super) async fn open_at_start(self) {
         while let Some(member) = self.member() {
             let place = self.place_of_member(&member);
@@ -152,7 +152,7 @@ impl Swarm {
 }
 
 impl Swarm {
-    /// Returns what workers may ask of this node.
+    /// Returns the access level that workers have on this node.
     pub(super) async fn worker_access(&self) -> WorkerAccess {
         match self.0.flags.no_worker_requests {
             true => WorkerAccess::None,
@@ -169,7 +169,7 @@ impl Swarm {
     }
 }
 
-/// Leads events to whom they are for.
+/// Dispatches transport events to their handlers.
 async fn pump(swarm: Swarm, events: Receiver<Event>) {
     while let Ok(event) = events.recv().await {
         match event {
@@ -184,8 +184,8 @@ async fn pump(swarm: Swarm, events: Receiver<Event>) {
                     stream: Box::new(stream),
                     access,
                 };
-                // Too many wait already: this one is told by its stream's end,
-                // and nothing else waits behind it.
+                // If the queue is full, drop the stream. The peer sees it close, and other events
+                // are not delayed.
                 if swarm.0.streams.try_send(stream).is_err() {
                     log::warn!(
                         "node {}: too many requests at once; one is refused",

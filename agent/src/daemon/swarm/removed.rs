@@ -1,36 +1,35 @@
-//! How a node hears that it was removed from its swarm, while it was off
-//! perhaps: others refuse it, and only the managers can tell it why.
+//! Detects that this node was removed from its swarm, possibly while it was off. Peers then reject
+//! it, and only the managers can confirm why.
 //!
-//! Invariant: who refuses it is not believed, for a stolen board could stop
-//! every other one so. The leader is asked, and its quorum confirms the
-//! answer. A node that has a leader is a member, whatever others than the
-//! leader say.
+//! Invariant: a peer's rejection is not trusted by itself, or one compromised node could stop all
+//! the others. This node queries the leader, and a quorum confirms the response. While this node
+//! has a leader, rejections by other peers are ignored.
 
 use super::{Swarm, lock};
 use skep_control::engine::Input;
 use skep_control::model::NodeId;
 use std::time::{Duration, Instant};
 
-/// Between two questions: each may cost this node another certificate.
+/// Minimum interval between queries. Each may cause a new certificate to be issued.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// What is known.
+/// What this node knows about its own removal.
 #[derive(Default)]
 pub(super) struct Removal {
-    /// Who has refused this node.
+    /// The peer that last rejected this node.
     doubted_by: Option<NodeId>,
     asked: Option<Instant>,
     is_certain: bool,
 }
 
 impl Swarm {
-    /// That member takes this node for removed.
+    /// Records that the peer `by` rejected this node as removed.
     pub(super) fn doubt(&self, by: NodeId) {
         lock(&self.0.removal).doubted_by = Some(by);
         self.ring();
     }
 
-    /// The managers have said that this node was removed.
+    /// Returns whether the managers have confirmed this node's removal.
     pub(super) fn is_removed(&self) -> bool {
         lock(&self.0.removal).is_certain
     }
@@ -39,8 +38,8 @@ impl Swarm {
         *lock(&self.0.removal) = Removal::default();
     }
 
-    /// Asks the managers, if there is reason to. A question that nobody
-    /// answers is asked again: others go on refusing this node.
+    /// Checks with the managers whether this node was removed, if a peer has rejected it. An
+    /// unanswered query is repeated, because peers keep rejecting this node.
     pub(super) async fn settle_doubt(&self) {
         let doubted_by = {
             let mut removal = lock(&self.0.removal);
@@ -61,11 +60,12 @@ impl Swarm {
         }
     }
 
-    /// From now on, until it leaves, this node has no part in its swarm.
+    /// Marks this node as removed. It no longer participates in the swarm, and stays in that state
+    /// until `swarm leave`.
     pub(super) async fn hear_of_removal(&self) {
         lock(&self.0.removal).is_certain = true;
         self.tell(Input::Removed).await;
-        // Nobody answers it, and it has nothing to say.
+        // Peers reject this node, and it has nothing to send.
         self.close().await;
     }
 }

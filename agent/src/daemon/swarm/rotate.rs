@@ -1,10 +1,9 @@
-//! `swarm ca --rotate`: another authority takes over, and nobody notices.
+//! `swarm ca --rotate`: replaces the root CA without interrupting the swarm.
 //!
-//! Both are believed until every node has said that its certificate is of the
-//! new one; then the old one is dropped. A node that is away holds that up, as
-//! it does in Swarm, until it is back or removed. One that is away before it
-//! has heard of the new authority believes it when it is back: as in Swarm, the
-//! old authority signs the new one's key first, and every node shows that.
+//! Both CAs are trusted until every node has reported a certificate from the new one. The old CA is
+//! then dropped. As in Swarm, a node that is down blocks this until it returns or is removed. A
+//! node that went down before it learned of the new CA still trusts it on return: as in Swarm, the
+//! old CA first cross-signs the new CA's key, and every node presents that certificate.
 
 use super::super::labels;
 use super::certify::{Tables, tables};
@@ -20,7 +19,7 @@ use skep_control::model::{
 };
 
 impl Swarm {
-    /// `swarm update`, and the rotation that its spec may ask for.
+    /// Handles `swarm update`, and starts a CA rotation if the spec requests one.
     pub(in super::super) async fn update(&self, mut request: Request) -> Result<Answer> {
         let next = match &mut request {
             Request::SwarmUpdate { spec, .. } => self.next_authority(&mut spec.ca_config).await?,
@@ -37,8 +36,8 @@ impl Swarm {
         Ok(answer)
     }
 
-    /// The authority that a spec wishes, if that is not the one of now. Its
-    /// key does not stay in the spec, which many may read.
+    /// Returns the CA change that the spec requests, if any. Removes the signing key from the spec,
+    /// which is widely readable.
     async fn next_authority(&self, wish: &mut CaConfig) -> Result<Option<CaRotate>> {
         let certificate = std::mem::take(&mut wish.signing_ca_cert);
         let key = std::mem::take(&mut wish.signing_ca_key);
@@ -46,7 +45,7 @@ impl Swarm {
             return Ok(None);
         };
         for server in &mut wish.external_cas {
-            // It is not to be asked for the next authority.
+            // Bind the server to the current CA, so that it is not used for the next one.
             if server.ca_cert.is_empty() {
                 server.ca_cert.clone_from(&cluster.ca_cert_pem);
             }
@@ -70,11 +69,11 @@ impl Swarm {
         }
         self.check_signer(&after).await?;
         let cross = match is_same {
-            // Only its key comes or goes.
+            // The certificate is unchanged. Only its key is added or removed.
             true => Ok(String::new()),
             false => self.cross(&cluster, &before.external_cas, next).await,
         };
-        // An authority that cannot sign must be replaceable, too.
+        // It must be possible to replace a CA that can no longer sign.
         let ca_cross_pem = cross.unwrap_or_else(|error| {
             log::warn!("{error}: nodes that are away now have to join again");
             String::new()
@@ -87,7 +86,7 @@ impl Swarm {
         }))
     }
 
-    /// Refuses to depend on servers outside unless one signs a good certificate now.
+    /// If the cluster has no CA key, checks that an external CA can issue a valid certificate now.
     async fn check_signer(&self, cluster: &Cluster) -> Result<()> {
         if !cluster.ca_key_pem.is_empty() {
             return Ok(());
@@ -102,7 +101,7 @@ impl Swarm {
         })
     }
 
-    /// The next authority as the one of now signs it, by its key or by its servers.
+    /// Cross-signs the `next` CA with the current one, using its key or its external servers.
     async fn cross(
         &self,
         cluster: &Cluster,
@@ -118,7 +117,8 @@ impl Swarm {
         }
     }
 
-    /// Goes on with a rotation. Returns whether one is under way.
+    /// Retires the old CA once every node has a certificate from the new one. Returns whether a
+    /// rotation was in progress.
     pub(super) async fn go_on_rotating(&self) -> Result<bool> {
         let Some(tables) = tables(&self.0.spine).await else {
             return Ok(false);
@@ -138,11 +138,11 @@ impl Swarm {
         Ok(true)
     }
 
-    /// What this node says of itself now.
+    /// Returns this node's current description.
     pub(in super::super) fn about(&self) -> NodeDescription {
         let mut about = self.0.about.clone();
         for (key, value) in lock(&self.0.labels).clone() {
-            // The operator's labels override those that are measured, but for devices.
+            // The user's labels override measured ones, except for the devices label.
             if key == DEVICES_LABEL || !about.engine.labels.contains_key(&key) {
                 about.engine.labels.insert(key, value);
             }
@@ -169,13 +169,14 @@ impl Swarm {
         }
     }
 
-    /// Says it, too.
+    /// Sends this node's current description to the engine.
     pub(super) async fn describe(&self) {
         self.tell(Input::Describe(self.about())).await;
     }
 }
 
-/// As Docker shows it. `chain`: any that ends with the issuer.
+/// Builds the TLS information that Docker reports. `chain` is any PEM chain that ends with the
+/// issuer.
 pub(in super::super) fn tls(ca_certs_pem: &[String], chain: &str) -> Result<TlsDescription> {
     let info = TlsInfo::of(ca_certs_pem, chain)?;
     Ok(TlsDescription {

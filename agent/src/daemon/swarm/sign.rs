@@ -1,8 +1,8 @@
-//! Who signs for a swarm: the servers outside that its spec names for its
-//! authority, else this manager with the key in its tables.
+//! Signs node certificates. Uses the external CA servers that the spec lists for the current CA, or
+//! else the CA key in this manager's cluster state.
 //!
-//! **Invariant:** where servers are named, no other node gets a certificate past
-//! them, whether or not the swarm has the key.
+//! **Invariant:** if external servers are configured, certificates for other nodes come only from
+//! them, even if the swarm has the CA key.
 
 use super::{Swarm, lock};
 use crate::error::Result;
@@ -11,14 +11,14 @@ use crate::threads::unblock;
 use skep_control::model::{Cluster, ExternalCa, NodeRole};
 use std::time::Duration;
 
-/// The one who signs now.
+/// Loads the cluster's current signing CA.
 pub(super) fn authority(cluster: &Cluster) -> Result<Authority> {
     Authority::load(&cluster.ca_cert_pem, &cluster.ca_key_pem)
 }
 
 impl Swarm {
-    /// A certificate for whoever made the request, then its issuer's; PEM. A server
-    /// outside says for itself how long it holds.
+    /// Issues a certificate for the CSR `request`. Returns it and its issuer's certificate as PEM.
+    /// An external CA chooses the validity period itself.
     pub(super) async fn issue(
         &self,
         cluster: &Cluster,
@@ -35,7 +35,7 @@ impl Swarm {
         Ok(issued.chain_pem)
     }
 
-    /// The same by the swarm's own key.
+    /// Like `issue`, but always signs with the swarm's own CA key.
     pub(super) fn issue_here(
         &self,
         cluster: &Cluster,
@@ -49,7 +49,7 @@ impl Swarm {
         Ok(issued.chain_pem)
     }
 
-    /// Those of `named` that sign for an authority.
+    /// Returns a client for those servers in `named` that sign for `authority`, if there are any.
     pub(super) fn external(
         &self,
         authority: &Authority,

@@ -1,4 +1,4 @@
-//! A node that moves to another network says so.
+//! Detects that this node's address has changed, and advertises the new one.
 
 use super::place::Place;
 use super::{Swarm, lock};
@@ -7,12 +7,11 @@ use crate::identity::Membership;
 use skep_control::engine::Input;
 use std::time::Duration;
 
-/// Between two looks at the machine's addresses: one system call, some ten
-/// microseconds.
+/// Poll interval for the host's addresses. A poll is one call that takes tens of microseconds.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 impl Swarm {
-    /// Runs as long as the agent does.
+    /// Polls for address changes for the lifetime of the agent.
     pub(super) async fn follow_address(self) {
         loop {
             smol::Timer::after(LOOK_EVERY).await;
@@ -39,7 +38,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Where a member is, also one whose place was not kept.
+    /// Returns the member's addresses. If none were stored, uses the flags and the membership.
     pub(super) fn place_of_member(&self, member: &Membership) -> Place {
         let mut place = lock(&self.0.place);
         place

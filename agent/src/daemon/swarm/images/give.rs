@@ -1,4 +1,4 @@
-//! What this node tells and gives others of its images.
+//! Serves other nodes' requests for image metadata and layers.
 
 use super::super::Swarm;
 use super::find::misses;
@@ -15,27 +15,27 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Layers that others take at once; of more the oldest is forgotten, which
-/// costs another look at who has what.
+/// Maximum number of layers being served at once. Beyond that, the least recently requested layer's
+/// state is dropped, and which peer has which part must be learned again.
 const GIVEN_MAX: usize = 32;
-/// Nobody asked for a layer for so long: its list is not kept any longer.
+/// A layer's chunk list is dropped after this many milliseconds without a request.
 const FORGOTTEN_MS: u64 = 180_000;
-/// Bytes read and sent at a time: the rest of a node's talk goes between.
+/// Bytes read and sent at a time, so that the node's other traffic can interleave.
 const PIECE: usize = 32 << 10;
-/// For a list to be taken by a node behind a slow link.
+/// Timeout for sending a chunk list or document to a node on a slow link.
 const TAKEN: Duration = Duration::from_secs(600);
 
-/// A layer that others take.
+/// The state of a layer that this node is serving.
 #[derive(Default)]
 pub(super) struct Giving {
     giver: Mutex<Giver>,
-    /// Made when the first one asks; the others wait for it.
+    /// The chunk list. The first request computes it, and concurrent requests wait for it.
     chunks: smol::lock::Mutex<Option<Arc<Vec<u8>>>>,
     asked_at: Mutex<Millis>,
 }
 
 impl Swarm {
-    /// Another node asks about an image.
+    /// Serves one image request from another node.
     pub(in super::super) async fn give_image(self, from: Peer, mut stream: Stream) {
         let answered = async {
             let question: Question = within(ANSWER, hear(&mut stream, QUESTION_MAX)).await?;
@@ -112,9 +112,9 @@ impl Swarm {
         }
     }
 
-    /// A name's image: to managers what this node has, who ask the others
-    /// themselves; to a node that needs it, from a manager, whatever any
-    /// node has.
+    /// Resolves a name for a peer. A manager gets only this node's local image, because it queries
+    /// the other nodes itself. An authorized worker gets the result of a cluster-wide search, if
+    /// this node is a manager.
     async fn name_for(&self, from: &Peer, name: String) -> Option<skep_images::Distribution> {
         if from.role == NodeRole::Manager {
             let store = self.0.images.store.clone();
@@ -126,8 +126,8 @@ impl Swarm {
         }
     }
 
-    /// Lets go what is kept of layers that nobody takes any more; to be called
-    /// now and then.
+    /// Drops expired authorizations and the state of layers that are no longer requested. Must be
+    /// called periodically.
     pub(in super::super::super) fn forget_given(&self) {
         let now = monotonic();
         lock(&self.0.images.needs).forget(now);
@@ -150,7 +150,7 @@ impl Swarm {
         giving
     }
 
-    /// `None`: it is not here, or not as it should be.
+    /// Returns the layer's chunk list, or `None` if the layer is missing or corrupt.
     async fn chunks_of(&self, layer: Digest) -> Option<Arc<Vec<u8>>> {
         let giving = self.giving(layer);
         let mut chunks = giving.chunks.lock().await;
@@ -224,8 +224,8 @@ impl Swarm {
         giver.answer(monotonic(), to, stock, wish)
     }
 
-    /// One part at a time to one node, so that whatever else is said to it finds
-    /// room on the way.
+    /// Sends the requested ranges of a part. Only one part at a time is sent to a node, which
+    /// leaves room on the link for other traffic.
     async fn send_part(
         &self,
         to: &NodeId,
@@ -266,7 +266,7 @@ impl Swarm {
     }
 }
 
-/// Answers as a node does that has nothing of what is asked for.
+/// Responds as if this node did not have the requested blob.
 async fn withhold(question: &Question, stream: &mut Stream) -> io::Result<()> {
     match question {
         Question::Part { .. } => {

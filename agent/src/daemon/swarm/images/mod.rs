@@ -1,18 +1,23 @@
-//! Images that other nodes hold: brought here when a task wants one, and given
-//! to who asks.
+//! Peer-to-peer image transfer: fetches images that tasks need from other nodes, and
+//! serves this node's images to them.
 //!
 //! ```text
-//!   find   a name → a digest, a digest → who has it
-//!   bring  one image: documents, then its layers; one fetch for all who wait
-//!   take   a layer, in parts, from several nodes at once
-//!   give   answers to others        turn   who asks a registry, where nobody has it
-//!   need   which worker may have which image
-//!   words  what is said, on a stream a question      rate  `--image-rate`
+//!   find   resolves a name to a digest, and a digest to the nodes that have it
+//!   bring  fetches an image: documents, then layers; callers share one fetch
+//!   take   downloads a layer in parts, from several nodes at once
+//!   give   serves other nodes' requests
+//!   turn   chooses the node that pulls from a registry if no node has the image
+//!   need   decides which worker may download which image
+//!   words  the wire protocol, one request per stream
+//!   rate   the `--image-rate` limit
 //! ```
 //!
-//! **Invariants:** a worker is told a name, and given content, only as `need` has it.
-//! Which part goes where is decided in `skep_control::share`; what came
-//! is checked in `skep_images`.
+//! A "document" is an image's index, manifest or config.
+//!
+//! **Invariant:** a worker can resolve a name or download content only if `need` allows it.
+//!
+//! `skep_control::share` decides which part goes to which node. `skep_images` verifies the
+//! received data.
 
 mod bring;
 mod find;
@@ -34,29 +39,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-/// What this node has to do with others' images.
+/// This node's state for peer-to-peer image transfer.
 pub(super) struct Images {
     store: Store,
     since: Instant,
-    /// Who waits for what.
+    /// The callers that wait for each running fetch.
     awaited: Mutex<BTreeMap<String, Vec<Sender<Came>>>>,
-    /// Layers that a fetch is busy with; another one that wants one waits.
+    /// Layers that a fetch is downloading. Other fetches that need one of them wait.
     busy: Mutex<BTreeSet<Digest>>,
-    /// Layers that are coming, for others who want them, too.
+    /// Layer downloads in progress, for peers that request the same layers.
     taken: Mutex<BTreeMap<Digest, Arc<take::Taking>>>,
-    /// Layers that others take.
+    /// Layers that this node is serving.
     given: Mutex<BTreeMap<Digest, Arc<give::Giving>>>,
     needs: Mutex<need::Needs>,
-    /// Who asks registries, as far as this node leads.
+    /// Which nodes pull from registries. Used only while this node is the leader.
     pulls: Mutex<Pulls>,
-    /// Whose turn it is to send to a node.
+    /// One lock per peer, held while a part is sent to it.
     turns: Mutex<BTreeMap<NodeId, Arc<smol::lock::Mutex<()>>>>,
     sent: Rate,
     received: Rate,
 }
 
 impl Images {
-    /// `rate`: bytes a second, each way.
+    /// `rate` is the limit in bytes per second, for each direction.
     pub(super) fn new(store: Store, rate: Option<u64>) -> Self {
         Self {
             store,

@@ -1,18 +1,18 @@
-//! Need to run: which worker may have which image. Who holds one asks the managers
-//! before it gives any of it, and remembers a yes for a while.
+//! Decides which worker may download which image. A node that has an image checks with the managers
+//! before it serves any of it, and caches an approval for a limited time.
 //!
-//! A manager says yes for an image of a task that it wants on that worker, for one that
-//! it has the worker prefetch at the moment, and for all if the worker has the label
-//! `skep.prefetch=true`. A worker that may command the swarm is also granted the layers
-//! that a bundle on its socket builds on: it could as well make a service of them.
+//! A manager approves an image if a task assigned to that worker uses it, or if the manager is
+//! currently prefetching it to that worker. It approves all images if the worker has the label
+//! `skep.prefetch=true`. A worker with full access to the swarm is also granted the base layers of
+//! a bundle deployed through its socket, since it could create a service from them anyway.
 //!
-//! A holder may have a layer or a variant under another digest than the service names. So
-//! a worker shows the leader the documents that it gets: their digests prove what belongs
-//! to the image.
+//! The serving node may have a layer or a platform variant under a different digest than the
+//! service specifies. A worker therefore sends the leader each document that it receives. The
+//! digests in them prove what belongs to the image.
 //!
-//! **Invariant:** what a worker says about itself counts for nothing. While no manager
-//! answers, workers are given what they ask for, so that they heal; not by a node with
-//! `--no-worker-requests`.
+//! **Invariant:** a worker's claims about itself are never trusted. While no manager responds,
+//! workers are served anyway so that they can recover, unless worker access is restricted or the
+//! serving node runs with `--no-worker-requests`.
 
 use super::super::Swarm;
 use super::bring::BRINGING;
@@ -32,51 +32,55 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// For the leader's answer, and again for the other managers': both are over before
-/// who asked for a document has given up.
+/// Timeout for the leader's response, and again for the other managers'. Both together are shorter
+/// than the requester's timeout for a document.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// A yes is remembered so long, in milliseconds, ...
+/// How long an approval is cached, in milliseconds.
 const REMEMBERED_MS: u64 = 300_000;
-/// ... and the gift of the doubt so long: each costs the wait for the managers.
+/// How long access is allowed when no manager responded, in milliseconds. It is cached because each
+/// check costs the full timeout.
 const DOUBTED_MS: u64 = 30_000;
-/// Answers that are remembered; with more, all are asked for anew.
+/// Maximum number of cached approvals. The cache is cleared when it is full.
 const REMEMBERED_MAX: usize = 4096;
-/// Documents that a manager knows, three or four an image; the same.
+/// Maximum number of documents that a manager records, at three or four per image. The map is
+/// cleared when it is full.
 const SHOWN_MAX: usize = 512;
-/// Names in one question: a layer may be in any number of images.
+/// Maximum number of names per request. A layer can belong to any number of images.
 const NAMES_AT_ONCE: usize = 64;
 
-/// What this node knows of who may have what. Names are digests, or tags in full.
+/// This node's image authorization state. A name is a digest or a fully qualified tag.
 #[derive(Default)]
 pub(super) struct Needs {
-    /// By this manager, as long as somebody holds the [`Grant`].
+    /// Grants issued by this manager. Each is valid while its [`Grant`] is held.
     granted: BTreeMap<(NodeId, String), Weak<()>>,
-    /// By a document's digest, those in it; as workers showed them to this manager.
+    /// The digests listed in each document that workers sent to this manager, keyed by the
+    /// document's digest.
     shown: BTreeMap<String, Vec<Digest>>,
-    /// What managers have said yes to, and until when that holds.
+    /// Cached approvals and their expiry times.
     remembered: BTreeMap<(NodeId, String), Millis>,
-    /// Images that come here, whose layers are given on before the store names them.
+    /// Images being downloaded. Their layers can be served before the store links them to an image.
     coming: Vec<Weak<Coming>>,
 }
 
-/// While it is held, a node may have something without a task.
+/// While it is held, a node may download an image or blob that none of its tasks uses.
 pub(super) type Grant = Arc<()>;
 
-/// An image that comes here.
+/// An image that this node is downloading.
 pub(super) struct Coming {
     names: [String; 2],
     blobs: BTreeSet<Digest>,
 }
 
 impl Needs {
-    /// Lets go of what holds no longer.
+    /// Drops released grants, expired approvals and finished downloads.
     pub(super) fn forget(&mut self, now: Millis) {
         self.granted.retain(|_, grant| grant.strong_count() > 0);
         self.remembered.retain(|_, until| *until > now);
         self.coming.retain(|image| image.strong_count() > 0);
     }
 
-    /// What a node's tasks `run`, what it is granted, and all that belongs to these.
+    /// Returns the names that `node` may download: its tasks' images (`run`), its grants, and
+    /// everything that these reference.
     fn of(&self, node: &NodeId, mut run: Vec<String>) -> BTreeSet<String> {
         let granted = self.granted.range((node.clone(), String::new())..);
         let granted = granted.take_while(|((to, _), _)| to == node);
@@ -91,7 +95,7 @@ impl Needs {
         all
     }
 
-    /// Until when a node may have what has that name.
+    /// Returns the expiry time of an unexpired cached approval of `name` for `node`.
     fn recall(&self, now: Millis, node: &NodeId, name: &str) -> Option<Millis> {
         let until = self.remembered.get(&(node.clone(), name.to_owned()));
         until.copied().filter(|until| *until > now)
@@ -106,7 +110,7 @@ impl Needs {
 }
 
 impl Images {
-    /// Lets a node have an image, as a service would name it, or one blob.
+    /// Allows `node` to download `what`, which is an image reference or a blob digest.
     pub(super) fn grant(&self, node: &NodeId, what: &str) -> Grant {
         let mut needs = lock(&self.needs);
         let place = needs.granted.entry((node.clone(), name_of(what)));
@@ -116,7 +120,7 @@ impl Images {
         grant
     }
 
-    /// While what is returned is held, these blobs are known to be that image's.
+    /// Records that `blobs` belong to the given image, for as long as the result is held.
     pub(super) fn expect(
         &self,
         target: Digest,
@@ -129,8 +133,8 @@ impl Images {
         image
     }
 
-    /// What the images are known by that have a blob, here or on their way, and its own
-    /// digest; nothing, if there is nothing of it to give.
+    /// Returns the names of the stored or downloading images that contain `blob`, plus its own
+    /// digest if it can be served. The result is empty if this node knows nothing of the blob.
     async fn names_with(&self, blob: Digest) -> Vec<String> {
         let store = self.store.clone();
         let look = move || store.offer(&blob).map(|_| store.names_with(&blob));
@@ -150,7 +154,7 @@ impl Images {
 }
 
 impl Swarm {
-    /// Whether another node may have a document or a layer, or hear about one.
+    /// Returns whether a peer may download a document or layer, or metadata about it.
     pub(super) async fn may_give(&self, to: &Peer, blob: Digest) -> bool {
         let (images, node) = (&self.0.images, &to.node);
         let recall = |name: &String| lock(&images.needs).recall(monotonic(), node, name);
@@ -183,7 +187,7 @@ impl Swarm {
         true
     }
 
-    /// Whether managers say that this node is a worker, and is not to have an image.
+    /// Returns whether this node is a worker and the managers deny it access to `image`.
     pub(super) async fn is_refused(&self, image: &str) -> bool {
         let worker = self.0.spine.view(|view| {
             let own = view.node_id().cloned();
@@ -196,7 +200,8 @@ impl Swarm {
         needed.is_some_and(|needed| needed.is_empty())
     }
 
-    /// Some of these names, if a node may have any; `None`: no manager answers.
+    /// Returns a non-empty subset of `names` if `node` may download any of them. Returns `None` if
+    /// no manager responds.
     async fn needed(&self, node: &NodeId, names: &[String]) -> Option<Vec<String>> {
         for names in names.chunks(NAMES_AT_ONCE) {
             let needed = self.ask_needed(node, names).await?;
@@ -207,7 +212,8 @@ impl Swarm {
         Some(Vec::new())
     }
 
-    /// One's no is not all's: its tables may be behind, and a grant is its giver's.
+    /// Queries the managers until one approves. One denial is not final: that manager's state may
+    /// be stale, and a grant is known only to the manager that issued it.
     async fn ask_needed(&self, node: &NodeId, names: &[String]) -> Option<Vec<String>> {
         let mut needed = self.needed_here(node, names.to_vec()).await;
         let near = self.0.spine.view(managers_up).await;
@@ -215,7 +221,7 @@ impl Swarm {
             node: node.clone(),
             names: names.to_vec(),
         };
-        // The leader is the first, and mostly the only one that is asked.
+        // The leader is queried first, and is usually the only one queried.
         let (first, others) = near.split_at(near.len().min(1));
         for some in [first, others] {
             if needed.as_ref().is_some_and(|names| !names.is_empty()) {
@@ -225,7 +231,7 @@ impl Swarm {
                 let (swarm, question) = (self.clone(), question.clone());
                 crate::threads::spawn(async move {
                     let asked = swarm.ask_one(&manager, &question, QUESTION_MAX, PATIENCE);
-                    // Also for the connection.
+                    // This outer timeout also covers connecting.
                     within::<Option<Vec<String>>>(PATIENCE, asked).await
                 })
             });
@@ -238,8 +244,8 @@ impl Swarm {
         needed
     }
 
-    /// Those of these names that a node may have, as this manager knows; `None`: this
-    /// is no manager.
+    /// Returns those of `names` that `node` may download according to this manager, or `None` if
+    /// this node is not a manager.
     pub(super) async fn needed_here(
         &self,
         node: &NodeId,
@@ -257,8 +263,9 @@ impl Swarm {
         Some(names)
     }
 
-    /// A worker shows its leader documents that it has, each named in the one before.
-    /// Unheard, it still gets the image from those who know it by the same digest.
+    /// On a worker, sends the leader the given documents, each of which is referenced by the
+    /// previous one. If that fails, the worker can still download from nodes that have the image
+    /// under the same digest.
     pub(super) async fn show_documents(&self, documents: &[Digest]) {
         let Some(leader) = self.workers_leader().await else {
             return;
@@ -274,7 +281,8 @@ impl Swarm {
         }
     }
 
-    /// The other end of that.
+    /// Records the digests listed in a manifest or index that a worker sent, provided that the
+    /// worker is authorized for that document.
     pub(super) async fn learn(&self, from: &NodeId, document: &[u8]) {
         let digest = Digest::of(document).to_string();
         if self.may_name(from, &digest).await {
@@ -286,19 +294,20 @@ impl Swarm {
         }
     }
 
-    /// Who leads, if this is a worker.
+    /// Returns the leader if this node is a worker.
     async fn workers_leader(&self) -> Option<Contact> {
         let leader = |view: View<'_>| view.leader().filter(|_| !view.is_manager());
         self.0.spine.view(leader).await
     }
 
-    /// Whether this manager tells a worker what a name means.
+    /// Returns whether this manager may resolve the name `image` for a worker.
     pub(super) async fn may_name(&self, to: &NodeId, image: &str) -> bool {
         let needed = self.needed_here(to, vec![name_of(image)]).await;
         needed.is_some_and(|needed| !needed.is_empty())
     }
 
-    /// Has the leader grant this worker a layer, as long as the stream is kept.
+    /// Requests a grant for `layer` from the leader, if this node is a worker. The grant lasts
+    /// while the returned stream is open.
     pub(super) async fn ask_grant(&self, layer: Digest) -> io::Result<Option<Stream>> {
         let (Some(leader), Some(transport)) = (self.workers_leader().await, self.transport())
         else {
@@ -313,7 +322,7 @@ impl Swarm {
         }
     }
 
-    /// The other end of that.
+    /// Handles a worker's grant request, and holds the grant until the stream closes.
     pub(super) async fn give_grant(
         &self,
         to: &NodeId,
@@ -331,8 +340,8 @@ impl Swarm {
     }
 }
 
-/// What an image is known by where it is held: its digest where that is said, else its
-/// tag in full.
+/// Returns an image's name for authorization: its digest if the reference has one, or else its
+/// fully qualified tag.
 fn name_of(image: &str) -> String {
     match image.parse::<Reference>().map(Reference::tagged) {
         _ if image.parse::<Digest>().is_ok() => image.to_owned(),
@@ -350,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pinned_image_is_its_digest_whatever_has_its_tag() {
+    fn a_pinned_image_is_named_by_its_digest_and_not_its_tag() {
         let digest = Digest::of(b"web").to_string();
         for pinned in [format!("web:1@{digest}"), digest.clone()] {
             assert_eq!(name_of(&pinned), digest);
@@ -359,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_needs_what_belongs_to_its_images_and_to_those_it_is_granted() {
+    fn authorization_covers_task_images_grants_and_what_they_reference() {
         let [index, manifest, layer, other] = [1, 2, 3, 4].map(|byte| Digest::of(&[byte]));
         let (mut needs, node, grant) = (Needs::default(), NodeId::from("n1"), Grant::default());
         needs.shown.insert(index.to_string(), vec![manifest]);
@@ -379,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_yes_is_for_one_node_and_runs_out() {
+    fn a_cached_approval_is_per_node_and_expires() {
         let (mut needs, one, other) = (Needs::default(), "n1".into(), "n2".into());
         needs.remember(&one, "web".into(), Millis(10));
         assert_eq!(needs.recall(Millis(9), &one, "web"), Some(Millis(10)));

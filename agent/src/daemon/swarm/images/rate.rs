@@ -1,15 +1,14 @@
-//! `--image-rate`: who moves an image's bytes waits, so that no more than so many
-//! pass a second.
+//! The `--image-rate` bandwidth limit for image transfers.
 
 use super::lock;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Has who moves bytes wait, so that no more than so many pass a second.
+/// A rate limiter that delays callers to enforce a maximum number of bytes per second.
 pub(super) struct Rate {
-    /// `None`: as many as the network takes.
+    /// `None` means unlimited.
     per_second: Option<u64>,
-    /// When all that passed would have, at that rate.
+    /// The time at which all bytes reserved so far will have been transferred at that rate.
     free_at: Mutex<Instant>,
 }
 
@@ -21,14 +20,14 @@ impl Rate {
         }
     }
 
-    /// Resolves when so many bytes may pass.
+    /// Waits until `bytes` more bytes may be transferred.
     pub(super) async fn pass(&self, bytes: usize) {
         if let Some(at) = self.book(Instant::now(), bytes) {
             smol::Timer::at(at).await;
         }
     }
 
-    /// Takes a place in the queue; gives when it comes.
+    /// Reserves a time slot for `bytes`. Returns its start, or `None` if there is no limit.
     fn book(&self, now: Instant, bytes: usize) -> Option<Instant> {
         let rate = self.per_second?;
         let mut free_at = lock(&self.free_at);
@@ -43,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_pass_one_after_the_other_and_pauses_are_not_saved_up() {
+    fn transfers_are_queued_and_idle_time_earns_no_burst() {
         let start = Instant::now();
         let rate = Rate::new(Some(1000));
         let after = |millis| start + Duration::from_millis(millis);

@@ -1,4 +1,4 @@
-//! A layer, in parts, from several nodes at once.
+//! Downloads a layer in parts, from several nodes at once.
 
 use super::super::Swarm;
 use super::lock;
@@ -20,25 +20,25 @@ use std::time::Duration;
 
 /// Bytes read at a time.
 const PIECE: usize = 32 << 10;
-/// Until the first byte of a part comes: another one may go before it.
+/// Timeout for the first bytes of a part. The source may be sending another part first.
 const TURN: Duration = Duration::from_secs(120);
 
-/// A layer that is coming.
+/// A layer download in progress.
 pub(super) struct Taking {
     layer: Digest,
     partial: Arc<Partial>,
     taker: Mutex<Taker>,
-    /// Why this node cannot go on with it.
+    /// A local error that aborts the download.
     trouble: Mutex<Option<Error>>,
-    /// Something came, or will not.
+    /// Wakes the download loop when a part request completes or fails.
     bell: (Sender<()>, Receiver<()>),
 }
 
-/// Why a part did not come.
+/// Why the download of a part failed.
 enum Fault {
-    /// The source's, or the network's.
+    /// The source or the network failed.
     Theirs(String),
-    /// This node's own disk.
+    /// The local disk failed.
     Ours(Error),
 }
 
@@ -49,17 +49,17 @@ impl From<io::Error> for Fault {
 }
 
 impl Taking {
-    /// Parts on their way.
+    /// Returns the parts that are in flight.
     pub(super) fn coming(&self) -> Parts {
         lock(&self.taker).coming().clone()
     }
 }
 
 impl Swarm {
-    /// Takes what lacks of a layer. `sources` may have some of it.
+    /// Downloads the missing parts of a layer. `sources` are nodes that may have some of them.
     ///
     /// # Errors
-    /// When nobody has the rest, or this node's disk fails.
+    /// Fails if no reachable node has the remaining parts, or if the local disk fails.
     pub(super) async fn take_layer(
         &self,
         layer: Digest,
@@ -85,7 +85,7 @@ impl Swarm {
     }
 
     async fn take_parts(&self, taking: &Arc<Taking>) -> Result<()> {
-        // Dropped, they end.
+        // Dropping these tasks cancels them.
         let mut asking = Vec::new();
         loop {
             if let Some(error) = lock(&taking.trouble).take() {
@@ -133,7 +133,7 @@ impl Swarm {
                 }
             }
         }
-        // One that rings already is enough.
+        // One pending wake-up is enough.
         let _ = taking.bell.0.try_send(());
     }
 
@@ -169,7 +169,7 @@ impl Swarm {
             }
         };
         let Some(part) = part else {
-            // Another one gives it.
+            // Decline the part: another source is sending it.
             let _ = say(&mut stream, &Ranges::new()).await;
             return Ok(());
         };
@@ -192,7 +192,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// The bytes of a part, and none more.
+    /// Reads exactly the bytes of the requested ranges.
     async fn hear_part(&self, stream: &mut Stream, ranges: &Ranges) -> io::Result<Vec<u8>> {
         let total: usize = ranges.iter().map(|(_, length)| *length as usize).sum();
         let mut bytes = Vec::with_capacity(total);
@@ -210,7 +210,7 @@ impl Swarm {
     }
 }
 
-/// A layer is no longer being taken when this is dropped.
+/// A guard that unregisters a layer download when it is dropped.
 struct Taken<'a>(&'a Swarm, Digest);
 
 impl Drop for Taken<'_> {

@@ -1,5 +1,5 @@
-//! Whose turn it is to ask a registry for an image that nobody here has: the
-//! leader says, as `skep_control::pulls` has it.
+//! Coordinates registry pulls of images that no node has. The leader chooses the node that pulls,
+//! using `skep_control::pulls`.
 
 use super::super::Swarm;
 use super::lock;
@@ -10,12 +10,12 @@ use skep_control::pulls::{Said, Turn};
 use smol::future::or;
 use std::time::Duration;
 
-/// For the leader to say so. A node without one asks the registry itself.
+/// Timeout for the leader's decision. Without one, a node pulls from the registry itself.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 impl Swarm {
-    /// Tells the leader how this node stands with an image, and hears what to do;
-    /// `None`: no leader says so.
+    /// Reports this node's pull status for an image to the leader, and returns what to do next.
+    /// Returns `None` if no leader responds.
     pub(in super::super) async fn pull_turn(&self, image: String, said: Said) -> Option<Turn> {
         let known = self.0.spine.view(|view| {
             let own = view.node_id().cloned();
@@ -35,9 +35,9 @@ impl Swarm {
         or(asked, late).await.ok().flatten()
     }
 
-    /// What a node is to do that says so, this one or another.
+    /// Decides what the node `to`, which may be this node, should do given its reported status.
     pub(super) async fn give_turn(&self, to: &NodeId, image: String, said: Said) -> Turn {
-        // As the executor has it: the name, a blank, and what else is to be the same.
+        // The executor's key is the image name, a space, and the other values that must match.
         let name = image.split(' ').next().unwrap_or_default().to_owned();
         let node = to.clone();
         let is_to_run = self.0.spine.view(move |view| view.runs_image(&node, &name));

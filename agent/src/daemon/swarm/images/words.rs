@@ -1,5 +1,5 @@
-//! What nodes ask each other about images: one question a stream. Values go in
-//! postcard with their length in front, four bytes, little-endian.
+//! The wire protocol for image requests between nodes, with one request per stream. Each value is
+//! encoded with postcard and has a 4-byte little-endian length prefix.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,55 +12,54 @@ use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use std::io;
 use std::time::Duration;
 
-/// For an answer that needs no more than a look, over a slow link; and between
-/// two pieces of a part.
+/// Timeout for a simple response over a slow link, and between two reads or writes of a part.
 pub(super) const ANSWER: Duration = Duration::from_secs(30);
-/// Bytes of a question: the bits of a layer's parts are eight kilobytes at most.
+/// Maximum request size in bytes. The bitmap of a layer's parts takes at most 8 KB.
 pub(super) const QUESTION_MAX: usize = 32 << 10;
-/// Bytes of a document, and what is around it.
+/// Maximum size of a document, including framing, in bytes.
 pub(super) const DOCUMENT_MAX: usize = (8 << 20) + 64;
-/// Bytes of what is said about a part, before its content.
+/// Maximum size of the `Offered` message that precedes a part, in bytes.
 pub(super) const OFFERED_MAX: usize = 4 << 10;
 
-/// A new question comes at the end: who does not know it ends the stream.
+/// An image request. Add new variants at the end. A node that does not know a variant closes the
+/// stream.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Question {
-    /// What image has that name: its [`Distribution`](skep_images::Distribution)
-    /// in JSON, or none.
+    /// Resolves an image name. The response is its [`Distribution`](skep_images::Distribution) as
+    /// JSON, or none.
     Name(String),
-    /// A manifest, an index or a config.
+    /// Requests a manifest, an index or a config.
     Document(Digest),
-    /// The list of a layer's chunks.
+    /// Requests a layer's chunk list.
     Chunks(Digest),
-    /// Any part of a layer that is wished for: [`Offered`] first; then the asker
-    /// says which bytes of it, and these follow.
+    /// Requests any one of the wanted parts of a layer. The server responds with [`Offered`], the
+    /// client sends the byte ranges that it needs, and the server sends those bytes.
     Part { layer: Digest, wish: Wish },
-    /// A manager wants the other node to bring an image; the answer is why it
-    /// cannot.
+    /// A manager's request that the node fetch an image. The response is the error message, if any.
     Bring(String),
-    /// Whether a service runs the image with that manifest or index, or would go
-    /// back to it; only managers know.
+    /// Queries whether a service runs the image with this manifest or index, or would roll back to
+    /// it. Only managers know.
     Missed(Digest),
-    /// How the asker stands with an image that only a registry has; the leader's
-    /// answer is what it is to do.
+    /// Reports the sender's pull status for an image that only a registry has. The leader responds
+    /// with what to do next.
     Pull { image: String, said: Said },
-    /// Some of what is in a layer, by which others like it are found.
+    /// Requests a sample of a layer's content, used to find similar local layers.
     Sample(Digest),
-    /// Whether an image came for a task from the registry that this name says.
+    /// Queries whether the image was pulled for a task from the registry in `name`.
     Cached { image: Digest, name: String },
-    /// Which of these images, by digest or tag in full, a node may have; only managers
-    /// know.
+    /// Queries which of these images, given by digest or fully qualified tag, `node` may download.
+    /// Only managers know.
     Needed { node: NodeId, names: Vec<String> },
-    /// A worker deploys a bundle that builds on this layer. The answer is whether others
-    /// may give it; they may until the stream ends.
+    /// A worker's request for a grant for a base layer of a bundle that it is deploying. The
+    /// response is whether it is granted. The grant lasts until the stream ends.
     Deploying(Digest),
-    /// A document of an image that the asker needs: so it needs what that names, too.
-    /// The answer is that it was heard.
+    /// A document of an image that the sender is authorized for. The authorization then extends to
+    /// the digests in it. The response is an acknowledgement.
     Shows(Vec<u8>),
 }
 
 impl Question {
-    /// The blob whose bytes, or something of them, are the answer.
+    /// Returns the blob whose content the response would reveal, in whole or in part.
     pub(super) fn content(&self) -> Option<Digest> {
         match self {
             Self::Document(blob)
@@ -79,15 +78,15 @@ impl Question {
     }
 }
 
-/// What a node has to give of a layer.
+/// A node's response to a request for a part of a layer.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Offered {
     pub(super) answer: Answer,
-    /// Who takes that layer, too.
+    /// Other nodes that are downloading the same layer.
     pub(super) others: Vec<NodeId>,
 }
 
-/// Where bytes begin in a layer, and how many.
+/// Byte ranges in a layer, as offset and length.
 pub(super) type Ranges = Vec<(u64, u32)>;
 
 pub(super) async fn say<T: Serialize>(
@@ -100,7 +99,7 @@ pub(super) async fn say<T: Serialize>(
     stream.write_all(&bytes).await
 }
 
-/// A value of at most so many bytes.
+/// Reads a length-prefixed value of at most `max` bytes.
 pub(super) async fn hear<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     max: usize,
@@ -111,13 +110,13 @@ pub(super) async fn hear<T: DeserializeOwned>(
     if length > max {
         return Err(wrong(&format!("it says {length} bytes, where {max} fit")));
     }
-    // Grows with what comes: a claim costs nothing.
+    // Grow the buffer as data arrives, so that a false length allocates nothing.
     let mut bytes = Vec::new();
     stream.take(length as u64).read_to_end(&mut bytes).await?;
     postcard::from_bytes(&bytes).map_err(|_| wrong("what it says cannot be read"))
 }
 
-/// What comes within a time.
+/// Runs `future` with a timeout.
 pub(super) async fn within<T>(
     time: Duration,
     future: impl Future<Output = io::Result<T>>,
@@ -138,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_is_heard_than_was_said_and_fits() {
+    fn reads_one_frame_and_rejects_oversized_or_truncated_frames() {
         smol::future::block_on(async {
             let mut endless = smol::io::repeat(0xff);
             let refused = hear::<Vec<u8>>(&mut endless, 100).await.unwrap_err();
