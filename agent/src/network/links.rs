@@ -1,9 +1,8 @@
-//! The edge to the kernel's links, addresses and routes.
+//! The I/O layer for the kernel's links, addresses and routes. Translates [`Operation`]s to
+//! rtnetlink and makes no decisions.
 //!
-//! Owns the translation between [`Operation`]s and route netlink; decides
-//! nothing. Invariant: everything that is made here carries an alias that
-//! begins with [`MARK`], so that a later agent knows its own from Docker's or
-//! the operator's.
+//! Invariant: every link created here has an alias that starts with [`MARK`], so that a later agent
+//! can distinguish its own links from Docker's or the operator's.
 
 use super::netlink::{Conversation, Message, flag};
 use super::nft::Prefix;
@@ -27,15 +26,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::RawFd;
 use std::time::Duration;
 
-/// Looks at a new port's carrier, and the wait between them: a second in all,
-/// for the millisecond that it takes where the machine is not overloaded.
+/// The number of polls for a new port's carrier, and their interval. They total one second, though
+/// the carrier takes about a millisecond unless the host is overloaded.
 const CARRIER_TRIES: usize = 1000;
 const CARRIER_PAUSE: Duration = Duration::from_millis(1);
 
-/// First word of the alias of what is ours.
+/// The first word of the alias of skep's links.
 pub(super) const MARK: &str = "skep";
 
-/// A link as the kernel has it.
+/// A link as reported by the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Link {
     pub(super) index: u32,
@@ -44,40 +43,40 @@ pub(super) struct Link {
     pub(super) alias: String,
     /// Index of the bridge it is a port of.
     pub(super) controller: Option<u32>,
-    /// `None`: it is no port of a bridge, or like none of ours.
+    /// `None` if the link is not a bridge port, or its flags match none of skep's port kinds.
     pub(super) plug: Option<Plug>,
     pub(super) mtu: u32,
     pub(super) is_up: bool,
     pub(super) mac: [u8; 6],
-    /// `None`: it is no VXLAN device.
+    /// `None` if the link is not a VXLAN device.
     pub(super) vxlan: Option<Vxlan>,
     pub(super) is_tap: bool,
 }
 
-/// What a VXLAN device is; another one takes another device.
+/// The settings of a VXLAN device. Changing them requires a new device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Vxlan {
     pub(super) vni: u32,
     /// UDP port of both ends.
     pub(super) port: u16,
-    /// Where its packets come from; `None`: the kernel's choice.
+    /// The source address of its packets. `None` lets the kernel choose.
     pub(super) local: Option<IpAddr>,
-    /// It takes anything from who sends, or sends the unknown somewhere:
-    /// never so with ours.
+    /// The device learns addresses, or has a default destination for unknown frames. Never set on
+    /// skep's devices.
     pub(super) is_open: bool,
-    /// It answers who asks for an address: always so with ours.
+    /// The device proxies ARP and NDP. Always set on skep's devices.
     pub(super) answers: bool,
 }
 
 impl Link {
-    /// The words of the alias after the mark; `None`: not ours.
+    /// Returns the words of the alias after the mark, or `None` if the link is not skep's.
     pub(super) fn owner(&self) -> Option<Vec<&str>> {
         let mut words = self.alias.split(' ');
         (words.next() == Some(MARK)).then(|| words.collect())
     }
 }
 
-/// What a namespace has.
+/// The links and addresses of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) links: Vec<Link>,
@@ -91,7 +90,7 @@ impl Found {
     }
 }
 
-/// A pair of ends: one on a bridge here, one in a container.
+/// A veth pair with one end on a host bridge and the other in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Veth {
     /// The end on the bridge.
@@ -101,9 +100,9 @@ pub(super) struct Veth {
     /// The end in the container.
     pub(super) inside: String,
     pub(super) mac: [u8; 6],
-    /// 0: the kernel's.
+    /// 0 uses the kernel's default.
     pub(super) mtu: u32,
-    /// Reaches the bridge itself, and no other port of it.
+    /// The port can reach the bridge itself, but not the bridge's other ports.
     pub(super) is_isolated: bool,
 }
 
@@ -132,7 +131,7 @@ pub(super) enum Operation {
         vxlan: Vxlan,
         mtu: u32,
     },
-    /// It stays when nobody has it open.
+    /// Creates a persistent TAP device, which remains when no process has it open.
     AddTap {
         name: String,
         alias: String,
@@ -155,19 +154,19 @@ pub(super) enum Operation {
         name: String,
         address: Prefix,
     },
-    /// The way out to everywhere of the gateway's family.
+    /// Sets the default route for the gateway's IP family.
     DefaultRoute {
         name: String,
         gateway: IpAddr,
     },
-    /// Who has an address of the block is on this very link.
+    /// Adds an on-link route for the block.
     OnLink {
         name: String,
         block: Prefix,
     },
 }
 
-/// Links of the network namespace in which it was opened.
+/// An rtnetlink socket for the network namespace in which it was opened.
 pub(super) struct Links(pub(super) Conversation);
 
 impl Links {
@@ -185,7 +184,7 @@ impl Links {
 
     fn links(&mut self) -> Result<Vec<Link>> {
         let mut request = LinkMessage::default();
-        // The counters are most of what the kernel would say of a link.
+        // Skip the statistics, which make up most of a link's dump.
         let brief = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         request.attributes.push(brief);
         let request = RouteNetlinkMessage::GetLink(request);
@@ -211,8 +210,7 @@ impl Links {
             .collect())
     }
 
-    /// Destinations that this namespace knows a way to, the default routes
-    /// left out.
+    /// Returns the destinations of this namespace's unicast routes, except default routes.
     pub(super) fn routes(&mut self) -> Result<Vec<Prefix>> {
         let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
         let answers = self.dump(request)?;
@@ -225,8 +223,8 @@ impl Links {
             .collect())
     }
 
-    /// Whether the kernel makes devices of a kind that cannot be made without
-    /// more being said of them, as VXLAN's; it loads its module if it can.
+    /// Probes whether the kernel supports a link kind, which loads its module if possible. Only for
+    /// kinds with mandatory attributes, such as VXLAN, so that the probe creates no device.
     pub(super) fn has_kind(&mut self, kind: InfoKind) -> Result<bool> {
         let bare = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind);
         let bare = RouteNetlinkMessage::NewLink(bare.name("skep-none").build());
@@ -242,7 +240,7 @@ impl Links {
             .collect())
     }
 
-    /// Applies them in order; stops at the first that fails.
+    /// Applies the operations in order and stops at the first failure.
     pub(super) fn apply(&mut self, operations: &[Operation]) -> Result<()> {
         for operation in operations {
             self.apply_one(operation)
@@ -320,7 +318,7 @@ impl Links {
         }
     }
 
-    /// Makes both ends at once, the inner one already in its namespace.
+    /// Creates a veth pair, with the inner end placed directly in `namespace`.
     pub(super) fn add_veth(&mut self, veth: &Veth, namespace: RawFd) -> Result<()> {
         let bridge = self.index(&veth.bridge)?;
         let mut inside = LinkMessageBuilder::<LinkUnspec>::new()
@@ -345,9 +343,8 @@ impl Links {
             .map_err(|e| e.within(format!("network: veth {} on {}", veth.name, veth.bridge)))
     }
 
-    /// Waits until a bridge or its port carries packets: the kernel notices a
-    /// new carrier a moment after the ends are up, and a first packet that is
-    /// lost costs its sender a second.
+    /// Waits until a bridge or port is operationally up. The kernel detects the carrier shortly
+    /// after both ends are up, and a lost first packet costs its sender a second.
     pub(super) fn await_carrier(&mut self, name: &str) -> Result<()> {
         for _ in 0..CARRIER_TRIES {
             let link = LinkUnspec::new_with_name(name).build();
@@ -395,7 +392,7 @@ impl Links {
     }
 }
 
-/// What was to be removed is gone already: as wanted.
+/// Treats "not found" as success when removing a link.
 fn unless_gone(error: Error) -> Result<()> {
     match error.kind {
         crate::error::Kind::NotFound => Ok(()),
@@ -413,7 +410,8 @@ pub(super) fn encoded(message: &RouteNetlinkMessage, flags: u16) -> Message {
     }
 }
 
-/// `None`: the kernel says what the library does not know; it is not of ours.
+/// Decodes a message. Returns `None` if the netlink crate cannot parse it, which means that it is
+/// not about one of skep's objects.
 fn decoded(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
     let mut header = NetlinkHeader::default();
     header.message_type = kind;
@@ -459,8 +457,8 @@ fn address_message(index: u32, address: Prefix) -> AddressMessage {
                 .index(index)
                 .address(v6, address.length)
                 .build();
-            // Unique by our own account: usable at once, without the second
-            // that the kernel would ask the neighbours for.
+            // skep guarantees that the address is unique, so skip duplicate address detection,
+            // which takes a second.
             message
                 .attributes
                 .push(AddressAttribute::Flags(AddressFlags::Nodad));
@@ -487,7 +485,7 @@ fn route_on_link(index: u32, block: Prefix) -> RouteMessage {
         IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(v4, block.length)
             .output_interface(index)
-            // Else no gateway could be in the block.
+            // Without link scope, a gateway in this block would be rejected.
             .scope(RouteScope::Link)
             .build(),
         IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new()
@@ -550,7 +548,7 @@ fn found_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
     let mut found = None;
     for attribute in &message.attributes {
         match attribute {
-            // A local address is the more exact one where both are given.
+            // Prefer `IFA_LOCAL` to `IFA_ADDRESS` if both are present.
             AddressAttribute::Local(address) => {
                 found = Some(*address);
                 break;

@@ -1,8 +1,8 @@
-//! Ports that processes of this node itself have, and containers without a service,
-//! as the others are told: services are published there on the other nodes alone.
+//! Finds the host ports used by the node's own processes and standalone containers. They are
+//! reported to the cluster, and services publish such a port only on the other nodes.
 //!
-//! Invariant: processes are looked at only when a socket is new. A port that a
-//! task or a service has from here is none of them.
+//! Invariants: processes are scanned only when the set of sockets changes. Ports that this node
+//! holds for a task or service are never reported.
 
 use super::Network;
 use super::core::Core;
@@ -14,17 +14,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// Every node keeps what all the others say.
+/// The limit on reported ports, since every node stores every other node's list.
 const LISTENERS_MAX: usize = 64;
-/// Of a container's name.
+/// The maximum length of a container name in a report.
 const NAME_CHARS_MAX: usize = 40;
 
-/// Which socket has which port, and what is said of them.
+/// The socket inode of each port, and the listeners last derived from them.
 #[derive(Default)]
 pub(super) struct Listening {
     sockets: BTreeMap<(u16, Protocol), String>,
     said: Vec<Listener>,
-    /// Asked again, the kernel would look for the module again.
+    /// The kernel has no `tcp_diag`. Cached, because each attempt makes the kernel search for the
+    /// module again.
     lacks_diag: bool,
 }
 
@@ -45,7 +46,7 @@ impl Core {
         let mut sockets = BTreeMap::new();
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for (port, socket) in self.listening.waiting(protocol) {
-                // Clients get ports there, and come and go.
+                // Ephemeral UDP ports usually belong to short-lived clients.
                 let may_be_client = protocol == Protocol::Udp && EPHEMERAL.contains(&port);
                 if !may_be_client && !self.ports.is_held(protocol, port) {
                     sockets.insert((port, protocol), socket);
@@ -76,7 +77,7 @@ impl Core {
 }
 
 impl Network {
-    /// Ports that processes of the node itself have, then those of its own containers.
+    /// Returns the ports used by host processes, followed by those of standalone containers.
     pub(crate) async fn listeners(&self) -> Vec<Listener> {
         self.act(Core::listeners).await
     }
@@ -87,8 +88,8 @@ fn said(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
     let processes = processes(&names);
     let listeners = sockets.iter().filter_map(|((port, protocol), socket)| {
         let process = processes.get(socket);
-        // A container in the node's network comes and goes with its service,
-        // which may be published there next.
+        // Skip host-network containers. One comes and goes with its service, which may be published
+        // on that port next.
         let is_ours = process.is_some_and(|process| is_contained(process));
         (!is_ours).then(|| Listener {
             protocol: protocol.as_str().to_owned(),
@@ -99,7 +100,7 @@ fn said(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
     listeners.collect()
 }
 
-/// Whether it sees other processes than this one does.
+/// Returns whether the process is in a different PID namespace than the agent.
 fn is_contained(process: &Path) -> bool {
     let sees = |process: &Path| fs::read_link(process.join("ns/pid")).ok();
     sees(process) != sees(Path::new("/proc/self"))
@@ -111,7 +112,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn a_process_is_said_with_its_port() {
+    fn listener_is_reported_with_its_process_name() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut sockets = BTreeMap::new();

@@ -1,8 +1,8 @@
-//! Networks whose containers stand beside the node, on one of its links:
-//! Docker's `macvlan`. What such a network is, and the kernel's messages.
+//! Docker's `macvlan` driver, which attaches containers directly to one of the node's links.
+//! Validates its options and creates its links.
 //!
-//! Invariant: a link that skep made for a network bears [`MADE`] and goes with
-//! it; the operator's are used as they are.
+//! Invariant: a parent link that skep created is marked with [`MADE`] and removed with its network.
+//! The operator's links are used unchanged.
 
 use super::links::{Link, Links, encoded, set_alias};
 use super::netlink::flag;
@@ -16,16 +16,15 @@ use std::path::Path;
 
 /// Docker's name of the driver.
 pub(super) const DRIVER: &str = "macvlan";
-/// Its options: the link of the node's, and how containers on it reach each
-/// other.
+/// The driver options for the parent link and the macvlan mode.
 const PARENT: &str = "parent";
 const MODE: &str = "macvlan_mode";
-/// First word of the alias of links that were made to be a parent.
+/// The first word of the alias of parent links that skep created.
 const MADE: &str = "skep-parent";
 /// VLAN identifiers that may be used (IEEE 802.1Q).
 const VLANS: std::ops::RangeInclusive<u16> = 1..=4094;
 
-/// What the containers of a network stand on.
+/// The parent link and mode of a macvlan network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parent {
     pub(super) network: String,
@@ -33,16 +32,16 @@ pub(super) struct Parent {
     mode: MacVlanMode,
 }
 
-/// What there is to make of a parent that is not there.
+/// The kind of link to create for a missing parent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Making {
-    /// Nobody asked for a link: containers reach each other, and nobody else.
+    /// A dummy link, used when no parent is given. Containers reach only each other.
     Alone,
     /// A VLAN on another link.
     Vlan { on: String, id: u16 },
 }
 
-/// `None`: the network is of another kind.
+/// Returns the network's parent, or `None` if it is not a macvlan network.
 pub(super) fn parent(record: &NetworkRecord) -> Option<Parent> {
     let spec = &record.spec;
     if spec.driver != DRIVER {
@@ -62,12 +61,13 @@ fn named(spec: &NetworkSpec) -> Option<&str> {
     parent.filter(|parent| !parent.is_empty())
 }
 
-/// Nobody named a link: containers on it reach each other, and nobody else.
+/// Returns whether this is a macvlan network without a parent, whose containers reach only each
+/// other.
 pub(super) fn is_alone(spec: &NetworkSpec) -> bool {
     spec.driver == DRIVER && named(spec).is_none()
 }
 
-/// `None`: there is no such mode.
+/// Parses the `macvlan_mode` option. Returns `None` if it is invalid.
 fn mode(spec: &NetworkSpec) -> Option<MacVlanMode> {
     match spec.options.get(MODE).map_or("", String::as_str) {
         "" | "bridge" => Some(MacVlanMode::Bridge),
@@ -78,7 +78,7 @@ fn mode(spec: &NetworkSpec) -> Option<MacVlanMode> {
     }
 }
 
-/// Docker's checks of a new network, beside `others`.
+/// Applies Docker's checks to a new macvlan network, including conflicts with `others`.
 pub(super) fn check<'a>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = &'a NetworkRecord>,
@@ -118,8 +118,8 @@ pub(super) fn check<'a>(
     Ok(())
 }
 
-/// An access point drops frames from any MAC address but that of its station. Only
-/// mode passthru uses that one.
+/// Rejects a wireless parent, because an access point drops frames from any MAC address but its
+/// station's. Passthru mode is allowed, since it uses that address.
 pub(super) fn check_wired(spec: &NetworkSpec) -> Result<()> {
     let Some(link) = named(spec).filter(|_| mode(spec) != Some(MacVlanMode::Passthrough)) else {
         return Ok(());
@@ -134,7 +134,7 @@ pub(super) fn check_wired(spec: &NetworkSpec) -> Result<()> {
 }
 
 impl Parent {
-    /// Containers have the very address of the link.
+    /// Returns whether the container uses the parent link's own MAC address.
     pub(super) fn gives_its_mac(&self) -> bool {
         self.mode == MacVlanMode::Passthrough
     }
@@ -167,14 +167,14 @@ impl Parent {
     }
 }
 
-/// The network that a link was made for; `None`: another made it.
+/// Returns the network that a parent link was created for, or `None` if skep did not create it.
 pub(super) fn made_for(link: &Link) -> Option<&str> {
     let (mark, network) = link.alias.split_once(' ')?;
     (mark == MADE).then_some(network)
 }
 
 impl Links {
-    /// Makes what a network stands on, where that is skep's to make.
+    /// Creates a missing parent as a dummy or VLAN link.
     pub(super) fn make_parent(&mut self, parent: &Parent) -> Result<()> {
         let link = &parent.link;
         let (message, lacks) = match parent.making()? {
@@ -200,8 +200,7 @@ impl Links {
             })
     }
 
-    /// Puts an interface on a link of this namespace, and into that of a
-    /// container, under `name`.
+    /// Creates a macvlan interface called `name` on the parent link, in the container's namespace.
     pub(super) fn add_macvlan(
         &mut self,
         parent: &Parent,

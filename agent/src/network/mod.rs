@@ -1,12 +1,12 @@
-//! A node's own network: namespaces, bridges, addresses, published ports and
-//! names.
+//! Node-local networking: namespaces, bridges, addresses, published ports and DNS.
 //!
-//! Owns everything in the kernel that carries a container's packets, and the
-//! table of this node's networks on disk. Invariant: level, not edge. What is
-//! wanted is kept as data, what the kernel has is dumped, and only the
-//! difference is applied, so that a restarted agent changes nothing that is
-//! right. It does not know images, processes or the cluster's tables: the
-//! spine hands it the cluster's networks and routes.
+//! This module owns all kernel state that carries container traffic, and the catalog of local
+//! networks on disk. It does not read the cluster state: the engine loop passes it the cluster's
+//! networks and routes.
+//!
+//! Invariant: it is level-triggered. The desired state is kept as data, the kernel's state is
+//! dumped, and only the difference is applied. A restarted agent therefore changes nothing that is
+//! already correct.
 
 mod answers;
 mod attach;
@@ -83,28 +83,27 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// Between two looks at whether the kernel has what it is to have: what
-/// somebody else takes away is back within seconds.
+/// The minimum interval between repair scans. State that another program removes is restored within
+/// seconds.
 const REPAIR_EVERY: Duration = Duration::from_secs(2);
-/// Looks at many containers come less often: together they take at most one
-/// part in so many of the time, half of what an idle agent may, as long as it is
-/// within this.
+/// With many containers, repair scans run less often, up to an interval of `REPAIR_LATEST`. They
+/// use at most 1/`REPAIR_SHARE` of the time, which is half of an idle agent's budget.
 const REPAIR_SHARE: u32 = 1000;
 const REPAIR_LATEST: Duration = Duration::from_secs(10);
 
-/// How long a restarted agent keeps the services that the one before it was
-/// told of, when nobody speaks of any: the engine does once it has heard the
-/// leader and the other nodes, or eight seconds after its start.
+/// How long a restarted agent keeps the previous agent's services if it receives no update. The
+/// engine sends one once the leader and the other nodes have responded, or eight seconds after it
+/// starts.
 const SETTLE: Duration = Duration::from_secs(15);
 
-/// Where a node keeps its things.
+/// The node's network configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
-    /// Survives a reboot: `node/networks` is below it.
+    /// The persistent directory that contains `node/networks`.
     pub(crate) data_dir: PathBuf,
-    /// Does not: `netns/` is below it.
+    /// The directory that contains `netns/`. It does not survive a reboot.
     pub(crate) run_dir: PathBuf,
-    /// Overlays are to do without VXLAN, though the kernel may have it.
+    /// Disables VXLAN for overlays, even if the kernel supports it.
     pub(crate) no_vxlan: bool,
     /// Packets between the node's own links are forwarded too.
     pub(crate) is_router: bool,
@@ -117,7 +116,7 @@ pub(crate) struct Member {
     pub(crate) endpoint: EndpointSettings,
 }
 
-/// A network and who is on it now.
+/// A network and its currently attached containers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkView {
     pub(crate) network: NetworkRecord,
@@ -130,9 +129,8 @@ pub(crate) struct NetworkView {
 pub(crate) struct Network(Arc<Mutex<Core>>);
 
 impl Network {
-    /// Reads the node's networks (making bridge, host and none the first time)
-    /// and lets the node forward packets. The kernel's links and rules stay as
-    /// they are until [`Self::adopt`].
+    /// Loads the node's networks, creating bridge, host and none on first use, and enables IP
+    /// forwarding. Leaves the kernel's links and rules unchanged until [`Self::adopt`].
     pub(crate) async fn open(options: Options) -> Result<Self> {
         crate::threads::unblock(move || {
             let core = Core::open(&options, HostFiles::default(), now())?;
@@ -141,7 +139,7 @@ impl Network {
         .await
     }
 
-    /// One call at a time, on a thread that may block.
+    /// Runs `act` under the core's lock, on a thread that may block.
     async fn act<T: Send + 'static>(&self, act: impl FnOnce(&mut Core) -> T + Send + 'static) -> T {
         let core = Arc::clone(&self.0);
         crate::threads::unblock(move || {
@@ -150,38 +148,38 @@ impl Network {
         .await
     }
 
-    /// Gives a container that is about to start its namespace.
+    /// Sets up the network namespace of a container that is about to start.
     pub(crate) async fn attach(&self, wish: Attach) -> Result<Sandbox> {
         self.act(move |core| core.attach(wish)).await
     }
 
-    /// Keeps the fixed addresses of these endpoints, each with its network's name or
-    /// ID, from containers that ask for none.
+    /// Excludes the static addresses of these endpoints from dynamic allocation. Each endpoint is
+    /// paired with its network's name or ID.
     pub(crate) async fn reserve(&self, fixed: Vec<(String, EndpointSettings)>) {
         self.act(move |core| core.fixed = fixed).await;
     }
 
-    /// Copies of the sockets of a container's resolver, for somebody to keep
-    /// open while no agent runs: queries wait in them. None where it has none.
+    /// Returns duplicates of a container's resolver sockets, or none if it has no resolver. They
+    /// are kept open while no agent runs, so that queries queue in them.
     pub(crate) async fn resolver_sockets(&self, container: &str) -> Vec<OwnedFd> {
         let container = container.to_owned();
         self.act(move |core| core.resolver_sockets(&container))
             .await
     }
 
-    /// Takes everything of a container that has ended away. Idempotent: an
-    /// unknown id is no error.
+    /// Removes all network state of an exited container. Idempotent: an unknown ID is not an error.
     pub(crate) async fn detach(&self, container: &str) -> Result<()> {
         let container = container.to_owned();
         self.act(move |core| core.detach(&container)).await;
         Ok(())
     }
 
-    /// Once, before anything else, with every container that lives: what
-    /// belongs to none of them is removed. The cluster's networks may be told
-    /// before or after; those that a container is on are left alone.
-    /// `held`: container → the sockets of its resolver that somebody kept open,
-    /// with the queries that wait in them.
+    /// Takes over the running containers and removes all state that belongs to none of them. Call
+    /// it once, before other operations. The cluster's networks may be set before or after, and
+    /// those with an attached container are left alone.
+    ///
+    /// `held` maps each container to its resolver sockets that were kept open, with their queued
+    /// queries.
     pub(crate) async fn adopt(
         &self,
         live: &[Live],
@@ -205,12 +203,12 @@ impl Network {
         Ok(())
     }
 
-    /// Whether it leads to other nodes as the last agent was told.
+    /// Returns whether traffic to other nodes is still forwarded using the previous agent's state.
     pub(crate) async fn leads_on(&self) -> bool {
         self.act(|core| core.leads_on()).await
     }
 
-    /// Puts a running container on one more network; returns its whole state.
+    /// Connects a running container to another network. Returns its updated sandbox.
     pub(crate) async fn connect(
         &self,
         network: &str,
@@ -222,21 +220,21 @@ impl Network {
             .await
     }
 
-    /// Takes a running container off a network; returns its whole state.
+    /// Disconnects a running container from a network. Returns its updated sandbox.
     pub(crate) async fn disconnect(&self, network: &str, container: &str) -> Result<Sandbox> {
         let (network, container) = (network.to_owned(), container.to_owned());
         self.act(move |core| core.disconnect(&network, &container))
             .await
     }
 
-    /// A container got another name: DNS follows.
+    /// Updates DNS after a container was renamed.
     pub(crate) async fn rename(&self, container: &str, name: &str) {
         let (container, name) = (container.to_owned(), name.to_owned());
         self.act(move |core| core.rename(&container, &name)).await;
     }
 
-    /// A container has these links now, or whom they mean started or has another
-    /// name: its whole state, if its hosts file has to follow.
+    /// Updates a container's links after they changed, or after a linked container started or was
+    /// renamed. Returns the updated sandbox if its hosts file changed.
     pub(crate) async fn follow_links(
         &self,
         container: &str,
@@ -247,60 +245,58 @@ impl Network {
             .await
     }
 
-    /// What containers without a service are called on the cluster's networks,
-    /// now and whenever it changes. For one listener.
+    /// Subscribes to the names of standalone containers on swarm networks. Sends them now and after
+    /// every change. Supports one subscriber.
     pub(crate) async fn names(&self) -> Receiver<Vec<ContainerNames>> {
         self.act(Core::listen_to_names).await
     }
 
-    /// All networks: this node's own, and the cluster's as last told.
+    /// Returns the local networks and the last known swarm networks.
     pub(crate) async fn networks(&self) -> Vec<NetworkView> {
         self.act(|core| core.views()).await
     }
 
-    /// One, by full id, name or unique id prefix; `network X not found`.
+    /// Finds a network by full ID, name or unique ID prefix. Fails with `network X not found`.
     pub(crate) async fn network(&self, network: &str) -> Result<NetworkView> {
         let network = network.to_owned();
         self.act(move |core| core.view(&network)).await
     }
 
-    /// Makes a network of this node (scope local).
+    /// Creates a network with local scope.
     pub(crate) async fn create(&self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
         self.act(move |core| core.create(spec, now)).await
     }
 
-    /// Removes a network of this node; refused while a container is on it.
+    /// Removes a local network. Fails while a container is attached.
     pub(crate) async fn remove(&self, network: &str) -> Result<()> {
         let network = network.to_owned();
         self.act(move |core| core.remove(&network)).await
     }
 
-    /// What this node is to the others, whenever that changed; before its
-    /// routes.
+    /// Sets this node's underlay configuration. Call it on every change, before setting routes.
     pub(crate) async fn set_underlay(&self, underlay: Underlay) -> Result<()> {
         self.act(move |core| core.set_underlay(underlay)).await
     }
 
-    /// The cluster's networks, all of them, whenever one changed.
+    /// Replaces the full set of swarm networks. Call it whenever one changes.
     pub(crate) async fn set_cluster_networks(&self, networks: Vec<NetworkRecord>) -> Result<()> {
         self.act(move |core| core.set_cluster_networks(networks))
             .await
     }
 
-    /// Services' names, published ports and live backends, all of them,
-    /// whenever one changed. When this returns, nothing new is led to a
-    /// backend that is not among them.
+    /// Replaces all service names, published ports and live backends. Once it returns, no new
+    /// connection goes to a backend that is not listed.
     pub(crate) async fn set_routes(&self, routes: Routes) -> Result<()> {
         self.act(move |core| core.set_routes(&routes)).await
     }
 
-    /// What the operator must know: whole sentences for `info`.
+    /// Returns warnings for the operator, as complete sentences for `info`.
     pub(crate) async fn warnings(&self) -> Vec<String> {
         self.act(|core| core.warnings()).await
     }
 }
 
-/// Puts right what somebody else changed, as long as there is a network.
+/// Periodically reverts external changes to the kernel's state, until the `Network` is dropped.
 async fn repair(core: Weak<Mutex<Core>>) {
     let mut said = String::new();
     let mut pause = REPAIR_EVERY;
@@ -333,7 +329,7 @@ fn now() -> WallTime {
 fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     if ring::rand::SystemRandom::new().fill(&mut bytes).is_err() {
-        // The kernel has no random source: unlike bytes must do.
+        // The kernel has no random source, so fall back to bytes that merely differ.
         use std::hash::{BuildHasher, RandomState};
         for chunk in bytes.chunks_mut(8) {
             let random = RandomState::new().hash_one(N).to_ne_bytes();
@@ -343,7 +339,7 @@ fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// As many random bytes as hexadecimal digits.
+/// Returns `N` random bytes as `2 * N` hexadecimal digits.
 fn random_hex<const N: usize>() -> String {
     random_bytes::<N>()
         .iter()

@@ -1,24 +1,24 @@
-//! The narrowest of the ways between the nodes, by which all overlays go: the
-//! smallest link, and the larger headers if any node has them. Pure.
+//! A cluster-wide minimum with hysteresis, from which the overlay MTU is derived: the smallest link
+//! MTU, and the larger tunnel headers if any node uses them. No I/O.
 //!
-//! The kernel drops a packet that is larger than the end that it comes to, and
-//! tells nobody: every node has to come to the same size. Invariant: that falls
-//! at once, and grows only after a while, on all nodes alike, so that a board
-//! that restarts changes no container's interface.
+//! The kernel silently drops a packet that exceeds the receiving interface's MTU, so all nodes must
+//! arrive at the same value.
+//!
+//! Invariant: on every node, the minimum falls immediately but rises only after a delay, so a
+//! node's restart changes no container's interface.
 
 use std::time::{Duration, Instant};
 
-/// A node that has the narrowest way and is away counts for so long: a board is
-/// updated and boots in less, and QUIC, which looks every ten minutes, finds some
-/// narrow paths only with the third look.
+/// How long an absent node's smaller value still counts. A node upgrades and reboots in less time.
+/// QUIC probes the path MTU every ten minutes, and finds some narrow paths only on the third probe.
 const GROWS_AFTER: Duration = Duration::from_secs(1500);
 
-/// The least of what all nodes have, as overlays take it.
+/// The minimum over all nodes, with increases delayed.
 #[derive(Debug, Default)]
 pub(super) struct Narrowest<T> {
-    /// `None`: none is known yet.
+    /// `None` until a value is known.
     least: Option<T>,
-    /// Since when there are only larger ones.
+    /// The time since which only larger values have been observed.
     larger_since: Option<Instant>,
 }
 
@@ -27,8 +27,8 @@ impl<T: Copy + Ord> Narrowest<T> {
         self.least
     }
 
-    /// `seen`: the least of the nodes that are up; `None`: none is known, which
-    /// is no news.
+    /// Updates the minimum. `seen` is the current minimum of the nodes that are up. `None` means
+    /// unknown and changes nothing.
     pub(super) fn follow(&mut self, now: Instant, seen: Option<T>) {
         let Some(seen) = seen else {
             return;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_falls_at_once_and_grows_when_it_lasts() {
+    fn minimum_falls_immediately_and_rises_after_a_delay() {
         let mut narrowest = Narrowest::default();
         let begin = Instant::now();
         let minute = Duration::from_secs(60);
@@ -58,11 +58,11 @@ mod tests {
             (0, Some(9000), Some(9000)),
             (0, Some(1500), Some(1500)),
             (1, Some(1400), Some(1400)),
-            // It restarts.
+            // The node with the smallest MTU restarts.
             (2, Some(1500), Some(1400)),
             (4, None, Some(1400)),
             (5, Some(1400), Some(1400)),
-            // It goes.
+            // That node leaves.
             (11, Some(1500), Some(1400)),
             (35, Some(1500), Some(1400)),
             (36, Some(1500), Some(1500)),

@@ -1,12 +1,12 @@
-//! A conversation with the kernel over netlink: requests out, acknowledgements
-//! and dumps in.
+//! A netlink socket that sends requests and reads acknowledgements and dumps.
 //!
-//! Owns framing, sequence numbers and errors; what the bytes mean is its
-//! users' business (rtnetlink's types for links, our own attributes for
-//! nf_tables and conntrack). Invariant: one request at a time, and every reply
-//! of a request is read before the next one is sent. Blocking: the kernel
-//! answers inside `send`, so nothing here waits for another party. A socket
-//! stays in the network namespace in which its thread opened it.
+//! Handles framing, sequence numbers and errors. Callers interpret the payloads, using rtnetlink
+//! types for links and skep's own attribute encoding for nf_tables and conntrack.
+//!
+//! Invariant: all replies to a request are read before the next request is sent.
+//!
+//! Calls are blocking, but the kernel replies within `send`, so they never wait for another party.
+//! A socket stays in the network namespace in which it was opened.
 
 use crate::error::{Error, Result};
 use rtnetlink::sys::{Socket, SocketAddr};
@@ -14,15 +14,15 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 /// Bytes of a message header.
 const HEADER: usize = 16;
-/// Bytes asked for at both ends of the socket: a ruleset of some thousand
-/// rules goes out as one message, and one acknowledgement a message comes in.
+/// The send and receive buffer size. A ruleset with thousands of rules is sent as one datagram, and
+/// each message in it may get a reply.
 static BUFFER_BYTES: libc::c_int = 8 << 20;
 /// Bytes received at once: the kernel's largest dump datagram is 32 KiB.
 const RECEIVE_BYTES: usize = 64 << 10;
-/// A dump that the tables changed under is asked for again; so often at most.
+/// The maximum number of attempts at a dump that is interrupted by concurrent changes.
 const DUMP_TRIES: usize = 8;
 
-/// What a request's header says beside its length.
+/// The `NLM_F_*` flags of the message header.
 pub(super) mod flag {
     pub(in crate::network) const REQUEST: u16 = 0x1;
     pub(in crate::network) const ACK: u16 = 0x4;
@@ -48,10 +48,10 @@ pub(super) struct Message {
     pub(super) payload: Vec<u8>,
 }
 
-/// A refusal: which message of those sent, and the kernel's error.
+/// The kernel's error for one message of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// Position in what was sent.
+    /// The message's index in the batch.
     pub(super) message: usize,
     /// Positive errno.
     pub(super) errno: i32,
@@ -70,12 +70,12 @@ pub(super) struct Conversation {
 }
 
 impl Conversation {
-    /// `protocol`: `NETLINK_ROUTE`, `NETLINK_NETFILTER`.
+    /// Opens a socket. `protocol` is, for example, `NETLINK_ROUTE` or `NETLINK_NETFILTER`.
     pub(super) fn open(protocol: isize) -> Result<Self> {
         let mut socket = Socket::new(protocol).map_err(|e| failed("open", &e))?;
         for option in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
-            // SAFETY: an int option of an open socket, passed with its size.
-            // A refusal leaves the default size, which does for small rulesets.
+            // SAFETY: an int option of an open socket, passed with its size. On failure the default
+            // size remains, which suffices for small rulesets.
             unsafe {
                 libc::setsockopt(
                     socket.as_raw_fd(),
@@ -96,19 +96,19 @@ impl Conversation {
         })
     }
 
-    /// With the packet filter and its memory of flows.
+    /// Opens a socket for nf_tables and conntrack.
     pub(super) fn open_netfilter() -> Result<Self> {
         const NETLINK_NETFILTER: isize = 12;
         Self::open(NETLINK_NETFILTER)
     }
 
-    /// For calls that need any socket of its namespace.
+    /// Returns the descriptor, for calls that need any socket in its namespace.
     pub(super) fn socket(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Sends all of them in one datagram and returns what the kernel refused.
-    /// Only the last one is acknowledged; errors come for each.
+    /// Sends the messages in one datagram and returns the kernel's errors. Only the last message is
+    /// acknowledged, but any of them can produce an error.
     pub(super) fn send(&mut self, messages: &[Message]) -> Result<Vec<Refusal>> {
         let first = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
@@ -134,7 +134,7 @@ impl Conversation {
         Ok(refusals)
     }
 
-    /// Sends one request that has one answer (kind and payload).
+    /// Sends a request and returns the type and payload of its single reply.
     pub(super) fn ask(&mut self, request: &Message) -> Result<Option<(u16, Vec<u8>)>> {
         self.send_one(request, 0)?;
         let mut answer = None;
@@ -148,14 +148,13 @@ impl Conversation {
         Ok(answer)
     }
 
-    /// Sends one request and gives its answers (kind and payload).
+    /// Sends a dump request and returns the type and payload of each reply.
     pub(super) fn dump(&mut self, request: &Message) -> Result<Vec<Dumped>> {
         self.dump_of(request, |kind, payload, _| Some((kind, payload.to_vec())))
     }
 
-    /// The same of a long table, of which few answers are worth keeping: `keep`
-    /// makes something of an answer's kind and payload, and is told how many
-    /// are kept already.
+    /// Dumps a large table and keeps only selected entries. `keep` receives each reply's type and
+    /// payload, and the number of entries kept so far.
     pub(super) fn dump_of<T>(
         &mut self,
         request: &Message,
@@ -171,7 +170,7 @@ impl Conversation {
         ))
     }
 
-    /// `None`: the tables changed while they were read.
+    /// Attempts one dump. Returns `None` if a concurrent change interrupted it.
     fn dump_once<T>(
         &mut self,
         request: &Message,
@@ -181,7 +180,7 @@ impl Conversation {
         let mut answers = Vec::new();
         let mut whole = true;
         loop {
-            // A dump goes on while it is read: its datagrams may come one by one.
+            // The kernel produces a dump as it is read, one datagram at a time.
             let Some(datagram) = self.receive()? else {
                 return Err(Error::internal("netlink: a dump ended without its end"));
             };
@@ -221,7 +220,7 @@ impl Conversation {
         sent.map(drop).map_err(|e| failed("send to", &e))
     }
 
-    /// The next datagram, `None` when there is none.
+    /// Returns the next queued datagram, if any.
     fn receive(&self) -> Result<Option<Vec<u8>>> {
         let mut bytes: Vec<u8> = Vec::with_capacity(RECEIVE_BYTES);
         loop {
@@ -257,7 +256,7 @@ struct Reply<'a> {
     payload: &'a [u8],
 }
 
-/// The messages of a datagram; a malformed rest is left out.
+/// Splits a datagram into messages. Ignores a malformed remainder.
 fn split(mut bytes: &[u8]) -> Vec<Reply<'_>> {
     let mut replies = Vec::new();
     while let (Some(length), Some(kind), Some(flags), Some(sequence)) = (
@@ -281,12 +280,12 @@ fn split(mut bytes: &[u8]) -> Vec<Reply<'_>> {
     replies
 }
 
-/// Positive errno of an error message, 0 of an acknowledgement.
+/// Returns the positive errno of an error message, or 0 for an acknowledgement.
 fn errno_of(payload: &[u8]) -> i32 {
     u32_at(payload, 0).map_or(libc::EBADMSG, |code| (code as i32).wrapping_neg())
 }
 
-/// Native-endian numbers at an offset.
+/// Reads a native-endian `u32` at an offset.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     let four = bytes.get(at..at.checked_add(4)?)?;
     Some(u32::from_ne_bytes(four.try_into().ok()?))
@@ -297,13 +296,13 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(two.try_into().ok()?))
 }
 
-/// Bit of an attribute's kind: its value is attributes again.
+/// `NLA_F_NESTED`: the attribute's value contains further attributes.
 const NESTED: u16 = 0x8000;
-/// Bits of an attribute's kind that are the kind.
+/// The mask that removes the flag bits from an attribute's type.
 const KIND_MASK: u16 = 0x3fff;
 
-/// Attributes (kind, length, value) as they are written, for the netfilter
-/// protocols; numbers in them are big-endian.
+/// A builder for netfilter netlink attributes (type, length, value). Numbers in values are
+/// big-endian.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Attributes(Vec<u8>);
 
@@ -321,7 +320,7 @@ impl Attributes {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    /// A string, with the zero that ends it.
+    /// Appends a NUL-terminated string.
     pub(super) fn text(self, kind: u16, value: &str) -> Self {
         let mut bytes = value.as_bytes().to_vec();
         bytes.push(0);
@@ -337,7 +336,7 @@ impl Attributes {
     }
 }
 
-/// The value of the first attribute of a kind.
+/// Returns the value of the first attribute of this type.
 pub(super) fn attribute(mut bytes: &[u8], kind: u16) -> Option<&[u8]> {
     while let (Some(length), Some(found)) = (u16_at(bytes, 0), u16_at(bytes, 2)) {
         let length = usize::from(length);
@@ -370,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_input_ends_the_reading_and_nothing_else() {
+    fn truncated_input_stops_parsing_without_a_panic() {
         let mut bytes = Vec::new();
         frame(&mut bytes, 16, 0, 1, &[1, 2, 3]);
         frame(&mut bytes, 17, 0, 2, &[]);

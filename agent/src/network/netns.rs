@@ -1,9 +1,9 @@
-//! Network namespaces: made, kept alive by a mount, entered by a thread of
-//! their own.
+//! Creates network namespaces, pins them with bind mounts under RUN/netns, and runs code inside
+//! them.
 //!
-//! Owns RUN/netns. Invariant: no thread of the agent ever changes its
-//! namespace; whoever must act inside one is a thread that lives for that act
-//! and ends. Sockets opened there stay there, whichever thread uses them.
+//! Invariant: no long-lived thread of the agent changes its namespace. Each operation inside a
+//! namespace gets its own short-lived thread. Sockets opened there stay in that namespace,
+//! whichever thread uses them.
 
 use crate::error::{Error, Result};
 use rustix::fs::Mode;
@@ -14,17 +14,17 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-/// Stack of a short-lived thread, bytes: it encodes and sends a few messages.
+/// The stack size of a short-lived thread, which only encodes and sends a few messages.
 const THREAD_STACK_BYTES: usize = 128 << 10;
 
-/// RUN/netns: one mount a container.
+/// The directory RUN/netns, with one mount per container.
 #[derive(Clone, Debug)]
 pub(super) struct Folder(PathBuf);
 
 impl Folder {
-    /// Makes the folder a mount of its own that passes unmounts on to copies
-    /// of the mount table: else each running shim's copy would keep the
-    /// namespaces of containers that are long gone.
+    /// Makes the directory a shared mount, so that unmounts propagate to other mount namespaces.
+    /// Otherwise each running shim's copy of the mount table would pin the namespaces of removed
+    /// containers.
     pub(super) fn open(run_dir: &Path) -> Result<Self> {
         let path = run_dir.join("netns");
         fs::create_dir_all(&path).map_err(|e| failed("make", &path, &e))?;
@@ -42,7 +42,7 @@ impl Folder {
         self.0.join(container)
     }
 
-    /// Names of the namespaces that are there.
+    /// Returns the names of the existing namespaces.
     pub(super) fn list(&self) -> Result<Vec<String>> {
         let entries = fs::read_dir(&self.0).map_err(|e| failed("read", &self.0, &e))?;
         Ok(entries
@@ -51,13 +51,13 @@ impl Folder {
             .collect())
     }
 
-    /// Makes a new namespace, or takes the one that is there.
+    /// Creates the container's namespace, or reuses it if it exists.
     pub(super) fn make(&self, container: &str) -> Result<PathBuf> {
         let path = self.path(container);
         if exists(&path) {
             return Ok(path);
         }
-        // A file without a namespace on it: left by a reboot or a crash.
+        // A reboot or crash may have left a file with no namespace mounted on it.
         let _ = fs::remove_file(&path);
         File::create(&path).map_err(|e| failed("make", &path, &e))?;
         let target = path.clone();
@@ -74,7 +74,7 @@ impl Folder {
         Ok(path)
     }
 
-    /// Lets it go: it ends with its last process. Idempotent.
+    /// Unmounts the namespace, which is destroyed when its last process exits. Idempotent.
     pub(super) fn remove(&self, container: &str) {
         let path = self.path(container);
         let _ = rustix::mount::unmount(&path, UnmountFlags::DETACH);
@@ -88,7 +88,7 @@ impl Folder {
 
 /// Whether a namespace is mounted at the path.
 pub(super) fn exists(path: &Path) -> bool {
-    /// Magic number of the file system that namespaces are files of.
+    /// The magic number of nsfs, the file system of namespace files.
     const NSFS_MAGIC: u64 = 0x6e73_6673;
     rustix::fs::statfs(path).is_ok_and(|at| at.f_type as u64 == NSFS_MAGIC)
 }

@@ -1,13 +1,13 @@
-//! A ruleset as the messages of one nf_tables batch. Pure.
+//! Encodes a ruleset as the messages of one nf_tables batch. No I/O.
 //!
-//! Numbers and names from the kernel's `linux/netfilter/nf_tables.h`.
+//! Constants and names are from the kernel's `linux/netfilter/nf_tables.h`.
 
 use super::{Base, Chain, ChainType, Expression, Family, Hook, Prefix, Ruleset, octets};
 use crate::network::netlink::{Attributes, Message, flag};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-/// nfnetlink's subsystem number, in the high byte of a message's kind.
+/// The nfnetlink subsystem ID, which is the high byte of the message type.
 const NF_TABLES: u16 = 10;
 /// Family of our tables: both IP versions (`NFPROTO_INET`).
 const INET: u8 = 1;
@@ -29,9 +29,9 @@ const NEW_ELEMENT: u16 = 12;
 /// Register for values; the second one starts 16 bytes later.
 const REGISTER_1: u32 = 1;
 const REGISTER_2: u32 = 2;
-/// The second four bytes of register 1: a port after an IPv4 address.
+/// The second 32-bit word of register 1, which holds the port after an IPv4 address.
 const REGISTER_1_WORD_1: u32 = 9;
-/// The fifth four bytes from register 1 on: a port after an IPv6 address.
+/// The fifth 32-bit word from the start of register 1, which holds the port after an IPv6 address.
 const REGISTER_1_WORD_4: u32 = 12;
 /// The register that holds a verdict.
 const REGISTER_VERDICT: u32 = 0;
@@ -39,16 +39,16 @@ const REGISTER_VERDICT: u32 = 0;
 /// `IFNAMSIZ`: names are compared with their padding.
 const INTERFACE_NAME_BYTES: usize = 16;
 
-/// Elements of a map in one message: its attributes' lengths are 16 bits, and
-/// one with an IPv6 address and a port takes 44 bytes.
+/// The maximum number of map elements per message. Attribute lengths are 16 bits, and an element
+/// with an IPv6 address and a port takes 44 bytes.
 const ELEMENTS_MAX: usize = 1000;
 
-/// Prefix of the empty chain whose name tells a table's content.
+/// The name prefix of the empty marker chain that identifies a table's content.
 const FINGERPRINT: &str = "content-";
 
-/// The chain by which a table is recognised as this very ruleset. Its name ends
-/// with the number of rules and jumps, which the kernel counts, too: it stays when
-/// somebody takes rules away.
+/// Returns the name of the marker chain for this ruleset. The name ends with the number of rules
+/// and jumps. Comparing that with the kernel's count detects removed rules, since the marker itself
+/// would remain.
 pub(super) fn fingerprint(ruleset: &Ruleset) -> String {
     let mut hasher = DefaultHasher::new();
     ruleset.hash(&mut hasher);
@@ -59,9 +59,8 @@ pub(super) fn fingerprint(ruleset: &Ruleset) -> String {
     format!("{FINGERPRINT}{:016x}-{uses}", hasher.finish())
 }
 
-/// What fills a table without rules. What it has already of chains and maps is
-/// used again: maps are named after the whole content, its `fingerprint`, so that
-/// the same name has the same elements.
+/// Returns the messages that fill a table that has no rules. Existing chains and maps are reused.
+/// Map names include the `fingerprint`, so the same name always has the same elements.
 pub(super) fn content(table: &str, fingerprint: &str, ruleset: &Ruleset) -> Vec<Message> {
     let marker = Chain {
         name: fingerprint.to_owned(),
@@ -90,16 +89,16 @@ pub(super) fn content(table: &str, fingerprint: &str, ruleset: &Ruleset) -> Vec<
     messages
 }
 
-/// What a table has that is to go.
+/// The chains and maps to delete from a table.
 #[derive(Debug, Default)]
 pub(super) struct Stale {
     pub(super) chains: Vec<String>,
     pub(super) maps: Vec<String>,
 }
 
-/// The batch that changes what a table holds. A packet on its way sees a chain
-/// with its old rules or with its new ones: chains that stay are not hung up
-/// anew, for between an old one and a new one it would pass both unseen.
+/// Returns the batch that updates a table in place. A packet in flight sees either a chain's old
+/// rules or its new ones. Remaining chains are not re-registered on their hooks, because a packet
+/// could then miss both the old and the new chain.
 pub(super) fn exchange(name: &str, stale: &Stale, content: &[Message]) -> Vec<Message> {
     let of = || Attributes::default().text(1, name);
     let remove = |kind, attributes| message(kind, 0, INET, attributes);
@@ -113,7 +112,7 @@ pub(super) fn exchange(name: &str, stale: &Stale, content: &[Message]) -> Vec<Me
     batch
 }
 
-/// The batch that puts a table of that name in place of any other.
+/// Returns the batch that deletes and recreates a table.
 pub(super) fn replace(name: &str, content: &[Message]) -> Vec<Message> {
     // Add before delete: deleting a table that is not there is an error.
     let mut batch = vec![begin(), table(name, NEW_TABLE), table(name, DELETE_TABLE)];
@@ -123,7 +122,7 @@ pub(super) fn replace(name: &str, content: &[Message]) -> Vec<Message> {
     batch
 }
 
-/// The batch that only adds to what a table holds.
+/// Returns the batch that only adds to a table.
 pub(super) fn add(content: &[Message]) -> Vec<Message> {
     let mut batch = vec![begin()];
     batch.extend_from_slice(content);
@@ -131,7 +130,7 @@ pub(super) fn add(content: &[Message]) -> Vec<Message> {
     batch
 }
 
-/// The batch that takes a table away, whether it is there or not.
+/// Returns the batch that deletes a table. It succeeds even if the table does not exist.
 pub(super) fn remove(name: &str) -> Vec<Message> {
     vec![
         begin(),
@@ -141,7 +140,7 @@ pub(super) fn remove(name: &str) -> Vec<Message> {
     ]
 }
 
-/// Where an expression chooses one of several: the values of its map.
+/// Returns the map values for an expression that picks one of several targets.
 fn targets(expression: &Expression) -> Option<Targets> {
     let with_port = |(address, port): &(IpAddr, u16)| {
         let mut value = octets(*address);
@@ -239,21 +238,21 @@ fn rule(table: &str, chain: &str, expressions: &[Expression], map: &Map) -> Mess
     message(NEW_RULE, flag::CREATE | flag::APPEND, INET, attributes)
 }
 
-/// A map in its batch.
+/// A map's name and its ID within the batch.
 #[derive(Debug, Default)]
 struct Map {
     name: String,
     number: u32,
 }
 
-/// What a map leads to: addresses, or addresses with ports.
+/// A map's values: addresses, or addresses with ports.
 struct Targets {
     is_v4: bool,
     has_ports: bool,
     values: Vec<Vec<u8>>,
 }
 
-/// A map: number → address, or address and port.
+/// Encodes a map from an index to an address, or to an address and port.
 fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
     const TYPE_INTEGER: u32 = 4;
     const TYPE_IPV4: u32 = 7;
@@ -285,7 +284,7 @@ fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
         let mut elements = Attributes::default();
         for (key, target) in some {
             let element = Attributes::default()
-                // What numgen yields is in the machine's own order.
+                // `numgen` produces keys in native byte order.
                 .nest(1, Attributes::default().bytes(1, &key.to_ne_bytes()))
                 .nest(2, Attributes::default().bytes(1, target));
             elements = elements.nest(1, element);
@@ -302,7 +301,7 @@ fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
 
 type Encoded = Vec<(&'static str, Attributes)>;
 
-/// `map`: the one that a choice looks into.
+/// Encodes one expression. `map` is used by expressions that pick one of several targets.
 fn encode(expression: &Expression, map: &Map) -> Encoded {
     match expression {
         Expression::Family(family) => {
@@ -361,7 +360,7 @@ fn encode(expression: &Expression, map: &Map) -> Encoded {
     }
 }
 
-/// The address and port of one of them.
+/// Encodes DNAT to the address and port of a random target.
 fn redirect_to_any(targets: &[(IpAddr, u16)], map: &Map) -> Encoded {
     let is_v4 = targets.iter().all(|(address, _)| address.is_ipv4());
     let (family, port_at) = if is_v4 {
@@ -374,7 +373,7 @@ fn redirect_to_any(targets: &[(IpAddr, u16)], map: &Map) -> Encoded {
     encoded
 }
 
-/// The address of one of them.
+/// Encodes DNAT to one of the addresses, chosen at random.
 fn lead_to_any(addresses: &[IpAddr], map: &Map) -> Encoded {
     let is_v4 = addresses.iter().all(IpAddr::is_ipv4);
     let mut encoded = choose(addresses.len(), map);
@@ -391,7 +390,7 @@ fn unreachable_port() -> Encoded {
     vec![("reject", reject)]
 }
 
-/// A flow without a mark ends the rule.
+/// Copies the conntrack mark to the packet. The rule does not match if the flow has no mark.
 fn restore_mark() -> Encoded {
     const META_MARK: u32 = 3;
     let load = Attributes::default().be32(1, REGISTER_1).be32(2, CT_MARK);
@@ -414,7 +413,7 @@ fn to_local() -> Encoded {
     vec![("fib", fib), compare(true, &TYPE_LOCAL.to_ne_bytes())]
 }
 
-/// One of `count` values of a map, by chance, into register 1.
+/// Loads a random one of the map's `count` values into register 1.
 fn choose(count: usize, map: &Map) -> Encoded {
     const BY_CHANCE: u32 = 1;
     let choose = Attributes::default()
@@ -511,7 +510,7 @@ fn interface(key: u32, name: &str, equal: bool) -> Encoded {
     vec![meta(key), compare(equal, &padded)]
 }
 
-/// `v4` and `v6`: where the address is in the header.
+/// Encodes an address match. `v4` and `v6` are the address's byte offsets in the IP header.
 fn address(prefix: &Prefix, v4: u32, v6: u32, equal: bool) -> Encoded {
     const NETWORK_HEADER: u32 = 1;
     let bytes = octets(prefix.address);
@@ -542,7 +541,7 @@ const STATE_ESTABLISHED: u32 = 2;
 const STATE_RELATED: u32 = 4;
 const STATUS_DESTINATION_NAT: u32 = 0x20;
 
-/// Any of the bits is set.
+/// Matches if any of `bits` is set in the conntrack field `key`.
 fn conntrack(key: u32, bits: u32) -> Encoded {
     let load = Attributes::default().be32(1, REGISTER_1).be32(2, key);
     vec![
@@ -577,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn large_maps_are_cut_into_messages_whose_lengths_hold() {
+    fn large_maps_are_split_into_messages_below_the_length_limit() {
         for (address, has_port) in [("10.0.0.1", false), ("fd00::1", true)] {
             let address: IpAddr = address.parse().unwrap();
             let choice = if has_port {

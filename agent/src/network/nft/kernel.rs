@@ -1,4 +1,4 @@
-//! The edge: rulesets to and from the kernel.
+//! Reads and writes nftables rulesets in the kernel.
 
 use super::encode::{
     GET_CHAIN, GET_SET, Stale, add, content, exchange, fingerprint, message, remove, replace,
@@ -27,7 +27,7 @@ impl Prepared {
         Self::marked(table, fingerprint(ruleset), ruleset)
     }
 
-    /// As where the kernel counts otherwise than skep does.
+    /// Prepares a ruleset with a wrong rule count, to simulate a kernel that counts differently.
     #[cfg(test)]
     pub(in crate::network) fn miscounted(table: &str, ruleset: &Ruleset) -> Self {
         Self::marked(table, counted(&fingerprint(ruleset), u32::MAX), ruleset)
@@ -44,15 +44,15 @@ impl Prepared {
     }
 }
 
-/// skep's tables that a namespace has.
+/// The skep tables that exist in a namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::network) struct Present(BTreeMap<String, FoundTable>);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct FoundTable {
-    /// Names. One of them tells the table's content.
+    /// The chain names, including the marker that identifies the table's content.
     chains: BTreeSet<String>,
-    /// Rules in them, and jumps to them.
+    /// The total number of rules in the chains and jumps to them.
     uses: u32,
 }
 
@@ -66,7 +66,7 @@ impl Present {
         found.is_some_and(|found| found.chains.contains(&counted(marker, found.uses)))
     }
 
-    /// It was made this table, whatever became of its rules.
+    /// Returns whether the table has this ruleset's marker, even if its rules have since changed.
     fn had(&self, prepared: &Prepared) -> bool {
         let found = self.0.get(&prepared.table);
         found.is_some_and(|found| found.chains.contains(&prepared.marker))
@@ -83,12 +83,12 @@ impl Firewall {
         Conversation::open_netfilter().map(Self)
     }
 
-    /// Makes skep's table this ruleset; nothing happens when it is already.
+    /// Sets skep's main table to this ruleset. Does nothing if it already matches.
     pub(in crate::network) fn apply(&mut self, ruleset: &Ruleset) -> Result<()> {
         self.apply_to(TABLE, ruleset)
     }
 
-    /// The same for another table of skep's.
+    /// Sets the named skep table to this ruleset. Does nothing if it already matches.
     pub(in crate::network) fn apply_to(&mut self, table: &str, ruleset: &Ruleset) -> Result<()> {
         let present = self.present()?;
         if present.is(table, &fingerprint(ruleset)) {
@@ -97,7 +97,7 @@ impl Firewall {
         self.change(&present, &Prepared::new(table, ruleset))
     }
 
-    /// What is there of skep's.
+    /// Lists skep's tables in the kernel.
     pub(in crate::network) fn present(&mut self) -> Result<Present> {
         let mut present = Present::default();
         for chain in chains(&mut self.0)? {
@@ -110,7 +110,7 @@ impl Firewall {
         Ok(present)
     }
 
-    /// Makes a table what was prepared; `present` is what there is.
+    /// Writes a prepared table. `present` is the kernel's current state.
     pub(in crate::network) fn change(
         &mut self,
         present: &Present,
@@ -123,8 +123,8 @@ impl Firewall {
         }
     }
 
-    /// Marks a table that was just written again with what the kernel counts in it,
-    /// should that be another number than skep's: else each look would write it anew.
+    /// Adds a marker with the kernel's rule count to a table that was just rewritten, if that count
+    /// differs from skep's. Otherwise every scan would rewrite the table.
     fn heed_count(&mut self, prepared: &Prepared) -> Result<()> {
         let present = self.present()?;
         if present.has(prepared) {
@@ -146,13 +146,14 @@ impl Firewall {
             if self.0.send(&exchange(name, &stale, content))?.is_empty() {
                 return Ok(());
             }
-            // Another version's chains may hang elsewhere under the same names.
+            // Another skep version may use the same chain names on other hooks, so replace the
+            // table.
         }
         self.commit(&replace(name, content))
     }
 
-    /// Maps that neither the new content uses nor the one before it: a packet on
-    /// its way may still look into those.
+    /// Returns the maps that neither the new nor the previous content uses. Packets in flight may
+    /// still use the previous content's maps.
     fn stale_maps(
         &mut self,
         table: &str,
@@ -172,13 +173,12 @@ impl Firewall {
         Ok(maps)
     }
 
-    /// Takes a table away; none is no error.
+    /// Deletes a table. A missing table is not an error.
     pub(in crate::network) fn remove(&mut self, table: &str) -> Result<()> {
         self.commit(&remove(table))
     }
 
-    /// Chains as the kernel tells them, numbers included: a table that was
-    /// replaced has others.
+    /// Returns the raw chain dump, including the handles, which change when a table is replaced.
     #[cfg(test)]
     pub(in crate::network) fn raw(&mut self) -> Result<Vec<Vec<u8>>> {
         let request = message(GET_CHAIN, 0, ANY_FAMILY, Attributes::default());
@@ -206,8 +206,8 @@ impl Firewall {
     }
 }
 
-/// Another's table drops what skep forwards: a FORWARD policy of DROP, as a
-/// dockerd leaves it behind. Names the tables.
+/// Returns the table and name of each foreign forward chain with a DROP policy, such as dockerd
+/// leaves behind. These chains drop the packets that skep forwards.
 pub(in crate::network) fn has_drop_policy(firewall: &mut Firewall) -> Result<Vec<String>> {
     Ok(chains(&mut firewall.0)?
         .into_iter()
@@ -216,7 +216,7 @@ pub(in crate::network) fn has_drop_policy(firewall: &mut Firewall) -> Result<Vec
         .collect())
 }
 
-/// The marker of the same content with that many rules.
+/// Returns the marker with its rule count replaced by `uses`.
 fn counted(marker: &str, uses: u32) -> String {
     let content = marker
         .rsplit_once('-')
@@ -232,7 +232,7 @@ fn is_ours(table: &str) -> bool {
 struct FoundChain {
     table: String,
     name: String,
-    /// Rules in it, and jumps to it.
+    /// The number of rules in the chain and jumps to it.
     uses: u32,
     drops_forwarded: bool,
 }
