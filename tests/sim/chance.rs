@@ -1,4 +1,4 @@
-//! The one source of chance of a simulation (splitmix64).
+//! The simulation's only source of randomness (splitmix64).
 
 #[derive(Clone, Debug)]
 pub(crate) struct Chance(u64);
@@ -16,7 +16,7 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0, below `bound`.
+    /// Returns a number in `0..bound`.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.word() % bound.max(1)
     }

@@ -1,4 +1,4 @@
-//! One node alone: engine, disk, executor and clocks, in one queue of events.
+//! Simulates a single node: engine, disk, executor and clocks, driven by one event queue.
 
 mod checks;
 mod users;
@@ -18,20 +18,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 use users::Users;
 
-/// Things that happened, kept for telling.
+/// Number of recent trace lines kept for failure reports.
 const DIARY_LINES: usize = 60;
-/// Steps of virtual time in the troubled part.
+/// Number of random actions in the fault phase.
 const TROUBLES: u64 = 60;
-/// How long things may take to settle once faults stop.
+/// Time allowed for convergence after faults stop, in ms.
 const SETTLE_MS: u64 = 30 * 60 * 1000;
 
-/// How often a user asks again who read a version that is stale by now.
+/// Maximum attempts of an update that fails because its version is stale.
 const ATTEMPTS_MAX: usize = 5;
 
-/// Events in one stretch of time, beyond fifty a millisecond: more is a loop.
+/// Events allowed in one run beyond 50 per ms. Any more indicate a busy loop.
 const TURNS_MAX: u64 = 10_000;
 
-/// Inputs between two looks at all tasks, which are dear.
+/// Number of inputs between checks of all tasks, which are expensive.
 const LOOK_EVERY: u64 = 10;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ enum Event {
     Fate(Fate),
 }
 
-/// What a request was about.
+/// The service that a request changes, and its requested spec (`None` for a removal).
 type Asked = Option<(String, Option<ServiceSpec>)>;
 
 pub(crate) struct Board {
@@ -52,22 +52,22 @@ pub(crate) struct Board {
     checker: Checker,
     now: u64,
     wall: i64,
-    /// (when, order) → (start of the agent that it is for, event).
+    /// Maps (time, sequence number) to the event and the agent incarnation that it belongs to.
     events: BTreeMap<(u64, u64), (u64, Event)>,
     order: u64,
     starts: u64,
     wake_at: Option<u64>,
-    /// Until when the executor is at work on a task.
+    /// The time until which the executor is busy with each task.
     busy: BTreeMap<TaskId, u64>,
     tickets: BTreeMap<u64, Asked>,
-    /// Tickets of those who want to leave the cluster.
+    /// Tickets of pending `swarm leave` requests.
     leaving: BTreeSet<u64>,
     next_ticket: u64,
     has_cluster: bool,
     is_calm: bool,
     ever_start_first: bool,
     writes: u64,
-    /// Of all that was written.
+    /// Hash of all written bytes.
     written: DefaultHasher,
     consensus_writes: u64,
     steps: u64,
@@ -111,7 +111,7 @@ impl Board {
     pub(crate) fn diary(&self) -> impl Iterator<Item = &String> {
         self.diary.iter()
     }
-    /// Writes and steps so far.
+    /// Returns the number of disk writes and executor steps so far.
     pub(crate) fn effort(&self) -> (u64, u64) {
         (self.writes, self.steps)
     }
@@ -125,7 +125,8 @@ impl Board {
         self.is_calm = true;
     }
 
-    /// Users act, containers fail, the agent dies, the power goes.
+    /// Runs the fault phase: random user requests, container failures, agent crashes and power
+    /// cuts.
     pub(crate) fn troubled_times(&mut self) {
         for _ in 0..TROUBLES {
             match self.chance.below(12) {
@@ -139,7 +140,7 @@ impl Board {
                 _ => self.user_acts(),
             }
             if self.chance.percent(20) {
-                // 1970, or some other year.
+                // Set the wall clock to a random time after 1970.
                 self.wall = self.chance.below(1 << 61) as i64;
             }
             let pause = self.chance.below(3000);
@@ -147,7 +148,7 @@ impl Board {
         }
     }
 
-    /// Faults stop; every service is set right; everything is to settle.
+    /// Stops faults and repairs every service, then checks that the node converges and goes idle.
     pub(crate) fn quiet_times(&mut self) {
         self.is_calm = true;
         self.run_for_ms(60_000);
@@ -168,8 +169,8 @@ impl Board {
         assert_eq!(self.effort(), (writes, steps), "it does not come to rest");
     }
 
-    /// Gives a service an image that runs. What the leader plans at that very
-    /// moment makes the version stale that was read: then it is asked again.
+    /// Updates a service to a working image. Retries, because a concurrent change by the leader can
+    /// make the version stale.
     fn set_right(&mut self, name: &str) {
         for _ in 0..ATTEMPTS_MAX {
             let found = self.view(|view| view.state().service_named(name).cloned());
@@ -248,7 +249,7 @@ impl Board {
         self.run_for_ms(100);
     }
 
-    /// Running processes of a service.
+    /// Returns the number of running containers of a service.
     pub(crate) fn running(&self, name: &str) -> usize {
         let id = self.view(|view| view.state().service_named(name).map(|of| of.id.clone()));
         let id = id.unwrap_or_default();
@@ -256,7 +257,7 @@ impl Board {
         running.filter(|(_, of)| of.service == id).count()
     }
 
-    /// A process dies for no reason.
+    /// Kills a random running container.
     pub(crate) fn kill_one(&mut self) {
         let running: Vec<(TaskId, u64)> = self
             .executor
@@ -304,8 +305,8 @@ impl Board {
                 self.disk.sync(number);
                 self.input(Input::Stored(number));
             }
-            // Deaths come whether or not an agent watches; the rest of the
-            // executor's work is the agent's and went with it.
+            // Containers can exit without an agent. All other executor work is lost with the agent
+            // that started it.
             Event::Fate(fate) if is_for_this || matches!(fate, Fate::Die(_, Some(_), _)) => {
                 let calm = self.is_calm;
                 let (seen, next) = self.executor.happen(fate, calm, &mut self.chance);
@@ -344,7 +345,7 @@ impl Board {
             self.steps += 1;
             self.note(short(&step));
             let (after, fate) = self.executor.begin(step, self.is_calm, &mut self.chance);
-            // Steps of one task are done one after the other.
+            // The steps of one task run sequentially.
             let task = fate.task().clone();
             let begin = self.busy.get(&task).copied().unwrap_or(0).max(self.now);
             self.busy.insert(task, begin + after);
@@ -419,10 +420,10 @@ impl Board {
         });
     }
 
-    /// The agent is killed; containers go on.
+    /// Kills and restarts the agent. Containers keep running.
     fn kill_agent(&mut self) {
         self.note("the agent is killed".into());
-        // What it had handed to the kernel is written, sooner or later.
+        // Writes that had already reached the kernel become durable eventually.
         if self.chance.percent(50) {
             self.disk.sync(u64::MAX);
         } else {
@@ -439,7 +440,7 @@ impl Board {
         self.checker.power_lost();
         let lost = self.executor.lose_power();
         self.tickets.clear();
-        // The monotonic clock starts anew; the queue keeps its own time.
+        // A real monotonic clock would restart here. The event queue keeps its own time.
         self.start(&lost);
     }
 
@@ -466,7 +467,7 @@ impl Board {
         self.has_cluster_again();
     }
 
-    /// Lets the log be read back, and holds the engine to its promises.
+    /// Lets the engine replay its log, then checks that no acknowledged change was lost.
     fn has_cluster_again(&mut self) {
         let until = self.now + 200;
         while self.now < until {

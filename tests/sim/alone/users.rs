@@ -1,4 +1,4 @@
-//! What users do, and what they were promised.
+//! Generates random user requests and tracks which were acknowledged.
 
 use crate::chance::Chance;
 use skep_control::engine::View;
@@ -6,12 +6,12 @@ use skep_control::model::*;
 use skep_control::request::Request;
 use std::collections::BTreeMap;
 
-/// What is known of one service.
+/// The states that one service may legally be in.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Promise {
-    /// Acknowledged: `None` is "removed".
+    /// The last acknowledged spec. `None` means removed.
     pub(crate) kept: Option<ServiceSpec>,
-    /// Asked for and not answered: it may have come true.
+    /// Unanswered requests, which may or may not have been applied.
     pub(crate) maybe: Vec<Option<ServiceSpec>>,
 }
 
@@ -19,7 +19,7 @@ pub(crate) struct Promise {
 pub(crate) struct Users {
     pub(crate) promises: BTreeMap<String, Promise>,
     next: u64,
-    /// Somebody asked to leave the cluster, and has no answer.
+    /// A `swarm leave` request is pending.
     is_leaving: bool,
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn spec(name: &str, replicas: u64, image: &str, chance: &mut Chance) 
 }
 
 impl Users {
-    /// Something that a user does now.
+    /// Returns a random request, with the service's name and requested spec.
     pub(crate) fn act(
         &mut self,
         view: &View<'_>,
@@ -105,7 +105,7 @@ impl Users {
         }
         if is_done {
             promise.kept = wanted;
-            // Earlier ones that were never answered are overtaken.
+            // This change supersedes earlier unanswered requests.
             promise.maybe.clear();
         }
     }
@@ -114,19 +114,19 @@ impl Users {
         self.is_leaving = true;
     }
 
-    /// The cluster is gone, and every promise with it.
+    /// Discards all expectations, because the node left the cluster.
     pub(crate) fn left(&mut self) {
         self.is_leaving = false;
         self.promises.clear();
     }
 
-    /// Whether the cluster may be gone after a crash.
+    /// Returns whether a `swarm leave` was pending at the crash, and clears that flag.
     pub(crate) fn may_have_left(&mut self) -> bool {
         std::mem::take(&mut self.is_leaving)
     }
 
-    /// The tables are read back: what was acknowledged is there, unless
-    /// something that was asked for later came true.
+    /// Checks after recovery that each service has its acknowledged spec or that of a later
+    /// unanswered request.
     pub(crate) fn hold(&mut self, view: &View<'_>) {
         for (name, promise) in &mut self.promises {
             let found = view.state().service_named(name);

@@ -1,5 +1,4 @@
-//! What operators ask of the whole swarm: autopilot, autolock and its key, and
-//! how often managers take a snapshot.
+//! Simulated swarm-wide settings: autopilot, autolock and its key, and the snapshot interval.
 
 use super::Cluster;
 use super::operators::About;
@@ -8,11 +7,11 @@ use skep_control::model::ClusterSpec;
 
 /// The label of `swarm update --autopilot N`.
 pub(super) const AUTOPILOT: &str = "skep.autopilot";
-/// Most managers that autopilot is asked for.
+/// Largest manager count requested from autopilot.
 const MANAGERS_MAX: u64 = 5;
 
 impl Cluster {
-    /// What this world's operators begin with.
+    /// Applies the initial swarm settings of this run.
     pub(super) fn begin_administration(&mut self) {
         let Some(leader) = self.leader() else { return };
         if self.shape.pilots > 0 {
@@ -27,7 +26,7 @@ impl Cluster {
         }
     }
 
-    /// Something is asked of the whole swarm.
+    /// Makes a random change to the autopilot or autolock settings.
     pub(super) fn update_swarm(&mut self, leader: usize) {
         if self.chance.percent(30) {
             let wanted = self.chance.below(MANAGERS_MAX + 1);
@@ -38,7 +37,7 @@ impl Cluster {
         }
     }
 
-    /// `swarm update --autopilot N`, or none any more.
+    /// Simulates `swarm update --autopilot N`. Zero turns autopilot off.
     fn pilot_to(&mut self, leader: usize, wanted: u64) {
         self.change_swarm(leader, false, |spec| {
             spec.labels.remove(AUTOPILOT);
@@ -48,7 +47,7 @@ impl Cluster {
         });
     }
 
-    /// `swarm update --autolock=…`, `swarm unlock-key --rotate`.
+    /// Simulates `swarm update --autolock=…` and `swarm unlock-key --rotate`.
     fn lock(&mut self, leader: usize, locks: bool, rotates: bool) {
         self.change_swarm(leader, rotates, |spec| {
             spec.encryption_config.auto_lock_managers = locks;

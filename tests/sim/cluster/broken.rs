@@ -1,4 +1,4 @@
-//! Worlds that are broken on purpose: each check sees what it is there for.
+//! Injects deliberate bugs to verify that each invariant check detects them.
 
 use super::checks::{Checks, TWICE_MS};
 use super::shape::Shape;
@@ -8,16 +8,16 @@ use skep_control::model::*;
 use skep_control::wire::Assign;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// What is wrong with a world.
+/// A deliberate bug in the simulated environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Broken {
-    /// What a disk has promised to keep it forgets.
+    /// The disk acknowledges writes but discards them.
     DiskLies,
-    /// Containers go on when they are told to stop, or to go.
+    /// Containers ignore stop and remove steps.
     NothingStops,
 }
 
-/// What a story that must go wrong says about it.
+/// Runs a scenario that must panic and returns the panic message.
 fn complaint(story: impl FnOnce()) -> String {
     let said = catch_unwind(AssertUnwindSafe(story)).expect_err("nobody saw it");
     let text = said.downcast_ref::<String>().cloned();
@@ -34,7 +34,7 @@ fn sees(what: &str, story: impl FnOnce()) {
     );
 }
 
-/// Three managers and a worker with a service.
+/// Returns a cluster of three managers and a worker that runs one service.
 fn world() -> Cluster {
     let mut cluster = Cluster::shaped(Chance::new(1), Shape::plain(3, 1));
     let leader = cluster.leader().expect("it is calm");
@@ -45,7 +45,7 @@ fn world() -> Cluster {
 }
 
 #[test]
-fn a_disk_that_lies_is_seen() {
+fn detects_a_disk_that_loses_acknowledged_writes() {
     sees("was promised", || {
         let mut cluster = world();
         cluster.broken = Some(Broken::DiskLies);
@@ -61,7 +61,7 @@ fn a_disk_that_lies_is_seen() {
 }
 
 #[test]
-fn containers_that_do_not_stop_are_seen() {
+fn detects_containers_that_do_not_stop() {
     sees("2 of 1 run", || {
         let mut cluster = world();
         cluster.broken = Some(Broken::NothingStops);
@@ -74,7 +74,7 @@ fn containers_that_do_not_stop_are_seen() {
 }
 
 #[test]
-fn two_of_a_slot_are_seen() {
+fn detects_two_containers_in_one_slot() {
     sees("processes since", || {
         let mut cluster = world();
         let mut twin = cluster.nodes[0].executor.clone();
@@ -87,7 +87,7 @@ fn two_of_a_slot_are_seen() {
 }
 
 #[test]
-fn two_leaders_of_a_term_are_seen() {
+fn detects_two_leaders_in_one_term() {
     sees("term 7 has two leaders", || {
         let mut checks = Checks::default();
         let said = Message::Assign(Box::new(Assign {
@@ -100,7 +100,7 @@ fn two_leaders_of_a_term_are_seen() {
 }
 
 #[test]
-fn a_cluster_beside_the_cluster_is_seen() {
+fn detects_a_stale_leader_after_force_new_cluster() {
     sees("1 leads a cluster that went on without it", || {
         let mut checks = Checks::default();
         checks.leads(1, 7);
@@ -111,7 +111,7 @@ fn a_cluster_beside_the_cluster_is_seen() {
 }
 
 #[test]
-fn tables_that_differ_are_seen() {
+fn detects_diverging_state_at_the_same_version() {
     sees("1 has other tables of version 9", || {
         let mut checks = Checks::default();
         checks.are_the_same(0, 9, b"tables");
@@ -120,7 +120,7 @@ fn tables_that_differ_are_seen() {
 }
 
 #[test]
-fn what_its_writer_does_not_write_is_seen() {
+fn detects_illegal_assignment_changes() {
     let there = Assignment {
         id: "a".into(),
         node: Some("n".into()),
@@ -151,7 +151,7 @@ fn what_its_writer_does_not_write_is_seen() {
 }
 
 #[test]
-fn a_task_on_two_nodes_is_seen() {
+fn detects_a_task_on_two_nodes() {
     sees("is on two nodes", || {
         let mut checks = Checks::default();
         let step = Step::Prepare(Box::default());
@@ -161,7 +161,7 @@ fn a_task_on_two_nodes_is_seen() {
 }
 
 #[test]
-fn chance_from_elsewhere_is_seen() {
+fn traffic_hash_depends_only_on_the_seed() {
     let told = |seed| {
         let mut cluster = Cluster::new(seed);
         cluster.run(1_000);

@@ -1,12 +1,12 @@
-//! What must hold at every moment.
+//! Invariants that the cluster simulation checks continuously.
 //!
-//! - a term has one leader;
-//! - a new leader knows everything that was acknowledged;
-//! - tables of one version are the same tables;
-//! - whoever alone may write something is the only one who does: an assignment
-//!   stays on its node and in its slot, what it is to be only goes forward, and
-//!   it does not come back; what its node said to be over stays over;
-//! - a slot has one process, or two for a while; a fenced one never.
+//! - Each term has at most one leader.
+//! - A new leader has every acknowledged change.
+//! - All managers have the same state at the same version.
+//! - An assignment keeps its node and slot, its desired state only advances, and it never reappears
+//!   after removal.
+//! - A task that its node reported as terminal stays terminal.
+//! - A slot has one running container, or two for a limited time. A fenced slot never has two.
 
 use super::Cluster;
 use super::node::id;
@@ -16,14 +16,13 @@ use skep_control::model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
-/// How long a slot may have more processes than it is to have, on boards that
-/// the leader reaches, in ms.
+/// How long a slot may have too many containers on nodes that the leader can reach, in ms.
 pub(super) const TWICE_MS: u64 = 15_000;
 
 /// A slot, or a node's task of a global service.
 pub(super) type Slot = (ServiceId, u64, Option<usize>);
 
-/// What is written of an assignment once.
+/// The fields of an assignment that are fixed once set or may only advance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Written {
     service: ServiceId,
@@ -35,24 +34,23 @@ struct Written {
 
 #[derive(Default)]
 pub(super) struct Checks {
-    /// Who spoke as the leader of a term.
+    /// The node that acted as leader in each term.
     leaders: BTreeMap<u64, usize>,
-    /// Somebody leads in the latest term of all, and was not looked at yet.
+    /// The leader of the newest term, if it has not been checked yet.
     is_new_leader: Option<usize>,
-    /// What the tables of a version are.
+    /// Hash of the cluster state at each version.
     tables: BTreeMap<u64, u64>,
-    /// Which version a node was looked at.
+    /// The state version at which each node was last checked.
     looked: BTreeMap<usize, u64>,
     written: BTreeMap<AssignmentId, Option<Written>>,
-    /// Where a task was first prepared.
+    /// The node on which each task was first prepared.
     homes: BTreeMap<TaskId, usize>,
-    /// Tasks that were over, and how often their board had lost something.
+    /// Each terminal task's state, and its node's data loss count at that time.
     over: BTreeMap<TaskId, (TaskState, u64)>,
-    /// Slots with more processes than they should have, since when.
+    /// Slots with too many containers, and the time at which that began.
     twice: BTreeMap<Slot, u64>,
     pub(super) longest_twice: u64,
-    /// Managers that were away while the cluster went on without them, and
-    /// have not heard of it.
+    /// Managers that were offline during `--force-new-cluster` and have not yet learned of it.
     pub(super) astray: BTreeSet<usize>,
 }
 
@@ -79,8 +77,8 @@ impl Checks {
         assert!(!is_astray, "{n} leads a cluster that went on without it");
     }
 
-    /// The cluster goes on with who knows no more than `version`, and without
-    /// these: whatever they had besides may be otherwise.
+    /// Resets the checks for a `--force-new-cluster` at `version`. Later versions, which the
+    /// managers in `without` may have had, can now differ.
     pub(super) fn go_back_to(&mut self, version: u64, without: &[usize]) {
         self.tables.retain(|of, _| *of <= version);
         self.astray.extend(without);
@@ -97,7 +95,7 @@ impl Checks {
         }
     }
 
-    /// A manager's tables are another version.
+    /// Checks a manager's state after its version has changed.
     pub(super) fn tables(&mut self, n: usize, view: &View<'_>) {
         let state = view.state();
         let version = state.version();
@@ -117,7 +115,7 @@ impl Checks {
         assert_eq!(known, sum, "{n} has other tables of version {version}");
     }
 
-    /// All that there are in a version that nobody had before.
+    /// Checks all assignments of a version that no manager had before.
     pub(super) fn assignments(&mut self, all: &[&Assignment]) {
         let there: BTreeSet<&AssignmentId> = all.iter().map(|of| &of.id).collect();
         for (id, written) in &mut self.written {
@@ -156,13 +154,14 @@ impl Checks {
         *before = now;
     }
 
-    /// `losses` says how often a board may have forgotten something.
+    /// Checks that terminal tasks stay terminal. `losses` returns how often a node may have lost
+    /// data.
     fn over(&mut self, view: &View<'_>, losses: impl Fn(&NodeId) -> u64) {
         for task in view.tasks() {
             let Some(node) = &task.node else { continue };
             let (state, losses) = (task.status.state, losses(node));
             if state <= TaskState::Assigned {
-                // A leader that has not heard of it yet.
+                // The leader has not received this task's status yet.
                 continue;
             }
             match self.over.get(&task.id) {
@@ -171,7 +170,7 @@ impl Checks {
                     "{} was {was:?} and is {state:?} again",
                     task.id
                 ),
-                // What is known may be from before the board's last loss.
+                // The recorded state may predate the node's last data loss.
                 _ if state.is_terminal() => {
                     self.over.entry(task.id).or_insert((state, losses));
                 }
@@ -182,8 +181,8 @@ impl Checks {
         }
     }
 
-    /// `slots`: processes of a slot on boards in reach, and how many it may
-    /// have.
+    /// Checks that no slot exceeds its limit for longer than `TWICE_MS`. `slots` holds each slot's
+    /// container count on reachable nodes and its limit.
     pub(super) fn slots(&mut self, now: u64, slots: &BTreeMap<Slot, (usize, usize)>) {
         let is_too_many = |slot: &Slot| slots.get(slot).is_some_and(|(has, may)| has > may);
         self.twice.retain(|slot, _| is_too_many(slot));
@@ -198,14 +197,14 @@ impl Checks {
         }
     }
 
-    /// Nobody knows any more who is in reach: the time begins anew.
+    /// Resets the slot timers, for when reachability is unknown.
     fn forget_slots(&mut self) {
         self.twice.clear();
     }
 }
 
 impl Cluster {
-    /// After a step of a node's engine.
+    /// Runs the checks that follow each step of a node's engine.
     pub(super) fn checks_of_step(&mut self, n: usize) {
         let Some(engine) = &self.nodes[n].engine else {
             return;
@@ -226,7 +225,7 @@ impl Cluster {
         }
     }
 
-    /// A fenced container may have come up.
+    /// Checks after a container start that no fenced slot runs twice.
     pub(super) fn checks_of_start(&self, n: usize) {
         let fenced = self.nodes[n].executor.running();
         for (task, one) in fenced.filter(|(_, of)| of.is_fenced) {
@@ -243,7 +242,7 @@ impl Cluster {
         }
     }
 
-    /// Now and then.
+    /// Runs the periodic checks.
     pub(super) fn look(&mut self) {
         if let Some(n) = self.checks.is_new_leader.take()
             && let Some(engine) = &self.nodes[n].engine
@@ -267,7 +266,7 @@ impl Cluster {
         });
     }
 
-    /// Processes of each slot on boards that the leader reaches.
+    /// Returns each slot's container count on nodes that the leader can reach, and its limit.
     fn slots(&self, leader: usize) -> BTreeMap<Slot, (usize, usize)> {
         let mut slots: BTreeMap<Slot, (usize, usize)> = BTreeMap::new();
         let Some(engine) = &self.nodes[leader].engine else {

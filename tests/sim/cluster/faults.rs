@@ -1,25 +1,24 @@
-//! What goes wrong, one stroke after the other.
+//! Random fault injection.
 
 use super::node::id;
 use super::{Cluster, Event};
 use crate::executor::Fate;
 use skep_control::model::NodeRole;
 
-/// Longest pause between two strokes, in ms.
+/// Longest pause between two faults, in ms.
 const PAUSE_MS: u64 = 8_000;
-/// A board stays dark for less than this, in ms.
+/// Bound on the random part of a power outage, in ms.
 const DARK_MS: u64 = 25_000;
-/// Autopilot replaces a manager that is dark for this, in ms, and more.
+/// Bound for a long outage, in ms. It is long enough for autopilot to replace a manager.
 const DARK_LONG_MS: u64 = 150_000;
-/// An agent is away for less than this, in ms: with a lease of six seconds,
-/// two to ask and one to stop, a fenced task must be gone after ten.
+/// Bound on an agent's downtime, in ms. With a 6 s lease, 2 s to ask and 1 s to stop, a fenced task
+/// must be gone after 10 s.
 const AWAY_MS: u64 = 900;
-/// How long a manager that has forgotten something gets to be one of them again,
-/// in ms.
+/// Time allowed for a manager that lost data to catch up, in ms.
 const HEAL_MS: u64 = 60_000;
 
 impl Cluster {
-    /// Whatever may happen does, while operators go on.
+    /// Runs the fault phase: random faults mixed with operator requests.
     pub(super) fn troubled_times(&mut self) {
         self.is_calm = false;
         self.begin_administration();
@@ -115,8 +114,7 @@ impl Cluster {
         }
     }
 
-    /// Some hear each other, and the others each other; some ways between them
-    /// may be left.
+    /// Partitions the nodes into two groups. Sometimes a few paths between the groups stay open.
     fn split(&mut self) {
         let side: Vec<bool> = self.nodes.iter().map(|_| self.chance.percent(50)).collect();
         let thoroughly = [100, 100, 70][self.chance.below(3) as usize];
@@ -132,7 +130,7 @@ impl Cluster {
         }
     }
 
-    /// A board stands still: its agent, its containers, its clock's reader.
+    /// Freezes a node for a while, including its agent and containers.
     fn stall(&mut self, n: usize) {
         if !self.nodes[n].is_on() || self.nodes[n].still_until(self.now).is_some() {
             return;
@@ -143,7 +141,7 @@ impl Cluster {
         self.fall_silent(n, None);
     }
 
-    /// A board is slow from now on, or not any more.
+    /// Gives a node a random delay, or removes its delay.
     fn lag(&mut self, n: usize) {
         let most = if self.shape.has_stalls { 4_000 } else { 300 };
         let slow = self.chance.percent(60);
@@ -151,7 +149,7 @@ impl Cluster {
         self.note(format!("{n} lags by {} ms", self.nodes[n].lag_ms));
     }
 
-    /// It is 1970 there, or some other year.
+    /// Sets a node's wall clock to 1970 or another random time.
     fn turn_clock(&mut self, n: usize) {
         let wall = &mut self.nodes[n].wall;
         *wall = match self.chance.below(4) {
@@ -174,7 +172,7 @@ impl Cluster {
         self.after(0, Event::Fate(n, start, Fate::Die(task, Some(run), 137)));
     }
 
-    /// A board comes back with its card as it once was.
+    /// Reboots a node from an earlier copy of its disk.
     fn restore(&mut self, n: usize) {
         let node = &self.nodes[n];
         let is_usable = |joins| node.is_on() && node.joins == joins && node.member.is_some();
@@ -194,8 +192,7 @@ impl Cluster {
         }
     }
 
-    /// One of a board's logs is damaged when its agent starts, after a power cut
-    /// or while its containers run on.
+    /// Flips a bit in one of a node's logs, during either a power cut or an agent restart.
     fn damage(&mut self, n: usize) {
         let node = &self.nodes[n];
         if !node.is_on() || node.member.is_none() || node.still_until(self.now).is_some() {
@@ -218,9 +215,9 @@ impl Cluster {
         }
     }
 
-    /// What consensus says of the limits of this is kept to: one manager at a
-    /// time, of at least so many that are all there, until it has caught up.
-    /// Returns whether it is one; `None`: it may not forget anything now.
+    /// Decides whether node `n` may lose data within the limits that consensus documents. Only one
+    /// manager may do so at a time, and only if at least `managers_min` managers exist and all are
+    /// in sync. Returns whether `n` is a manager, or `None` if it must not lose data now.
     fn may_forget(&self, n: usize, managers_min: usize) -> Option<bool> {
         let all = 0..self.nodes.len();
         let managers: Vec<usize> = all.filter(|n| self.is_a_manager(*n)).collect();
@@ -231,7 +228,7 @@ impl Cluster {
         (!is_manager || are_enough).then_some(is_manager)
     }
 
-    /// It is told what it has forgotten.
+    /// Runs until manager `n` has caught up with the leader, for at most `HEAL_MS`.
     fn wait_for_manager(&mut self, n: usize) {
         let end = self.now + HEAL_MS;
         loop {
@@ -249,7 +246,7 @@ impl Cluster {
         Some(engine.view().state().version())
     }
 
-    /// It takes part in the agreement, as the leader knows it.
+    /// Returns whether the leader lists node `n` as a Raft member.
     pub(super) fn is_a_manager(&self, n: usize) -> bool {
         let leader = self.leader().and_then(|of| self.nodes[of].engine.as_ref());
         leader.is_some_and(|leader| {
@@ -259,7 +256,7 @@ impl Cluster {
         })
     }
 
-    /// All of these are there, hear each other and know the same.
+    /// Returns whether all these nodes are up, connected to each other and at the leader's version.
     pub(super) fn are_together(&self, all: &[usize]) -> bool {
         let Some(leader) = self.leader() else {
             return false;
@@ -275,7 +272,7 @@ impl Cluster {
         })
     }
 
-    /// Everything that is wrong with the boards and the net is set right.
+    /// Ends all node and network faults.
     pub(super) fn calm_down(&mut self) {
         self.is_calm = true;
         self.network.loss = 0;
@@ -290,7 +287,7 @@ impl Cluster {
 }
 
 #[test]
-fn boards_whose_cards_forget_a_bit_go_on() {
+fn cluster_recovers_from_bit_flips_in_its_logs() {
     use super::{Chance, Shape};
     let mut cluster = Cluster::shaped(Chance::new(1), Shape::plain(3, 1));
     let leader = cluster.leader().expect("it is calm");

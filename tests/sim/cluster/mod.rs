@@ -1,23 +1,31 @@
-//! Whole clusters of real engines, in one world of virtual time.
+//! Simulates whole clusters of real engines in virtual time.
 //!
 //! ```text
-//!            operators ──ask──► node: engine, disk, executor, clocks
+//!        operators ──requests──► node: engine, disk, executor, clocks
 //!   faults ──────────────────────► │  ▲
 //!      └──► network: links, lanes, ▼  │ datagrams
-//!                  checks look at all of it
+//!                  checks observe all of it
 //! ```
-//! `shape` draws a world from its seed, `node` is one board of it, `network`
-//! what lies between, `vault` what lies sealed on its disk, `faults` what goes
-//! wrong, `moves` how boards get other addresses, `operators` who asks for what
-//! and what they were promised, `admin` what they ask of the whole swarm,
-//! `checks` what must hold at every moment,
-//! `rollouts` what of services that are updated,
-//! `survivor` what stays when all managers but one are lost, `settled` what
-//! must hold in the end, and `newer` how a program of a later version talks.
-//! `broken` breaks worlds on purpose, to see that the checks see it. `wifi` stalls
-//! links, and times the failover.
 //!
-//! Invariant: one seed decides everything that is sent.
+//! | module | purpose |
+//! |---|---|
+//! | `shape` | derives the parameters of a run from its seed |
+//! | `node` | one simulated node |
+//! | `network` | links and datagrams between nodes |
+//! | `vault` | encryption keys on a node's disk |
+//! | `faults` | random fault injection |
+//! | `moves` | node address changes |
+//! | `operators` | API requests, and which were acknowledged |
+//! | `admin` | swarm-wide settings |
+//! | `checks` | invariants that always hold |
+//! | `rollouts` | invariants of service updates |
+//! | `survivor` | recovery when all managers but one are lost |
+//! | `settled` | conditions that hold after faults stop |
+//! | `newer` | messages from a future version |
+//! | `broken` | deliberate bugs that the checks must detect |
+//! | `wifi` | link stalls and failover times |
+//!
+//! Invariant: the seed determines everything that is sent.
 
 mod admin;
 mod broken;
@@ -48,63 +56,64 @@ use shape::Shape;
 use skep_control::engine::Input;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Things that happened, kept for telling.
+/// Number of recent trace lines kept for failure reports.
 const DIARY_LINES: usize = 160;
-/// How often the checks look at everything, in ms.
+/// Interval of the periodic checks, in ms.
 const LOOK_MS: u64 = 250;
 
-/// Something that comes to be at its time.
+/// A scheduled simulation event.
 enum Event {
-    /// A node's writes up to a number are durable; for one start of its agent.
+    /// A node's writes become durable. The fields are the node, the agent incarnation and the last
+    /// write number.
     Stored(usize, u64, u64),
-    /// Something comes to a container.
+    /// A container changes state.
     Fate(usize, u64, Fate),
-    /// A node that was switched off, or whose agent ended, starts.
+    /// A node's agent starts after a power cut or a crash.
     Start(usize),
-    /// It sees to having the certificate that it should have.
+    /// A node requests a new certificate if its role has changed.
     Certify(usize, u64),
-    /// Its secrets are to lie on its disk as its engine said.
+    /// A node stores its keys as its engine requested.
     Seal(usize, u64),
-    /// An operator brings the key to its disk.
+    /// An operator enters the unlock key on a node.
     Unlock(usize, u64),
-    /// Its agent looks at its address.
+    /// A node's agent checks its own address.
     Follow(usize),
-    /// Two boards, of which one moved, find each other.
+    /// Two nodes rediscover each other after one of them moved.
     Found(usize, usize),
-    /// Something on the net, for a node.
+    /// A network event at a node.
     Net(usize, Turn),
-    /// A node's link stalls, and recovers.
+    /// A node's link stalls. `LinkRecovers` ends the stall.
     LinkStalls(usize),
     LinkRecovers(usize),
-    /// The checks look.
+    /// The periodic checks run.
     Look,
 }
 
-/// A world.
+/// The complete state of one simulation run.
 struct Cluster {
     chance: Chance,
     now: u64,
     shape: Shape,
     nodes: Vec<Node>,
     network: Network,
-    /// By time and order.
+    /// Pending events, keyed by time and sequence number.
     events: BTreeMap<(u64, u64), Event>,
     order: u64,
-    /// Nothing goes wrong any more.
+    /// True while no faults are injected.
     is_calm: bool,
-    /// What is wrong with this world that never is with a real one.
+    /// A deliberate bug, used to test the checks.
     broken: Option<Broken>,
     operators: Operators,
     checks: Checks,
-    /// Where it is looked at whenever a process ends.
+    /// If set, service capacity is checked whenever a container exits.
     capacity: Option<Capacity>,
-    /// Of everything sent.
+    /// Hash of all sent bytes.
     hash: u64,
     diary: VecDeque<String>,
 }
 
 impl Cluster {
-    /// A cluster whose first members have joined.
+    /// Creates a cluster from `seed` and joins its initial members.
     fn new(seed: u64) -> Self {
         let mut chance = Chance::new(seed);
         let shape = Shape::draw(&mut chance);
@@ -149,7 +158,7 @@ impl Cluster {
         self.now = until;
     }
 
-    /// The next thing that happens by `until`.
+    /// Processes the next event that is due by `until`. Returns false if there is none.
     fn turn(&mut self, until: u64) -> bool {
         let next = self.events.keys().next().map(|(when, _)| *when);
         let wakes = self.nodes.iter().enumerate();
@@ -174,7 +183,7 @@ impl Cluster {
     }
 
     fn happen(&mut self, order: u64, event: Event) {
-        // Nothing happens on a board that stands still.
+        // Defer the events of a frozen node.
         let board = match &event {
             Event::Stored(n, ..) | Event::Fate(n, ..) => Some(*n),
             Event::Certify(n, _) | Event::Net(n, _) => Some(*n),
@@ -212,7 +221,7 @@ impl Cluster {
         self.events.insert((self.now + ms, self.order), event);
     }
 
-    /// A node's engine takes in `input`, and what it wants done is begun.
+    /// Feeds `input` to a node's engine and starts the resulting effects.
     fn input(&mut self, n: usize, input: Input) {
         let Some(effects) = self.nodes[n].step(self.now, input) else {
             return;
@@ -221,7 +230,7 @@ impl Cluster {
         self.carry_out(n, effects);
     }
 
-    /// The only leader there is.
+    /// Returns the leader if there is exactly one.
     fn leader(&self) -> Option<usize> {
         let mut leaders = (0..self.nodes.len()).filter(|n| {
             let engine = self.nodes[*n].engine.as_ref();
@@ -238,7 +247,7 @@ impl Cluster {
     }
 }
 
-/// Tells of what happened when the story ends badly.
+/// Prints the recent trace when a test panics.
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {

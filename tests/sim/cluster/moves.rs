@@ -1,24 +1,23 @@
-//! Boards get other addresses: a lease runs out, or the shelf is carried to
-//! another network. Nobody tells the agent, which looks now and then, and it takes
-//! the others a while to find it.
+//! Simulates address changes, as when a DHCP lease expires or all nodes move to another network.
+//! The agent notices only by polling, and its peers take a while to find it.
 
 use super::node::id;
 use super::{Cluster, Event};
 use skep_control::engine::Input;
 use std::net::SocketAddr;
 
-/// An agent looks at its addresses so often, in ms.
+/// Interval at which an agent checks its addresses, in ms.
 pub(super) const LOOK_MS: u64 = 5_000;
-/// Two boards find each other on the link within this, in ms.
+/// Maximum time for two nodes to find each other on the LAN, in ms.
 const SEARCH_MS: u64 = 25_000;
 
-/// Where a board is after so many moves.
+/// Returns the address of node `n` after `moves` moves.
 pub(super) fn addr(n: usize, moves: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, moves, n as u8 + 1], 2377))
 }
 
 impl Cluster {
-    /// One board, or all of them.
+    /// Changes the address of node `n` or, at random, of all nodes.
     pub(super) fn carry(&mut self, n: usize) {
         let all = 0..self.nodes.len();
         let carried = match self.chance.percent(50) {
@@ -39,7 +38,7 @@ impl Cluster {
         }
     }
 
-    /// An agent looks where it is.
+    /// Lets an agent check its address and report a change to its engine.
     pub(super) fn follow(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let (addr, is_there) = (node.addr(), node.is_there());
@@ -53,7 +52,7 @@ impl Cluster {
         self.input(n, Input::Moved(addr));
     }
 
-    /// Whose tunnels do not end where the members are.
+    /// Describes a member that lacks a tunnel to some member's current address, if there is one.
     pub(super) fn wrong_tunnels(&self) -> Option<String> {
         let members = || {
             let all = self.nodes.iter().enumerate();
@@ -72,7 +71,7 @@ impl Cluster {
 #[test]
 fn tunnels_follow_boards_that_are_carried_about() {
     use super::{Chance, Shape, replay};
-    /// What is said of a board has got round by then, in ms.
+    /// Time for a new address to reach all nodes, in ms.
     const FOLLOW_MS: u64 = 20_000;
     let test = "tunnels_follow_boards_that_are_carried_about";
     replay::all(test, 20, |seed| {

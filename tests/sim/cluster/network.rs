@@ -1,10 +1,9 @@
-//! What lies between boards. Messages go over links, each lane in order;
-//! datagrams get lost, doubled and overtake each other.
+//! The simulated network. Messages travel over links and are ordered within each lane. Datagrams
+//! can be lost, duplicated and reordered.
 //!
-//! A link has two ends, and each board knows only its own. On a way that is
-//! cut, messages wait, for QUIC sends them again; an end that hears nothing for
-//! a while gives its link up, and what was under way is gone. So is a link to a
-//! board whose agent has started anew.
+//! Each node knows only its own end of a link. While a path is cut, messages wait, because QUIC
+//! retransmits them. An end that receives nothing for a while closes the link, and messages in
+//! flight are lost. A link is also lost when the peer's agent restarts.
 
 use super::node::id;
 use super::{Cluster, Event, newer};
@@ -13,22 +12,22 @@ use skep_control::model::NodeId;
 use skep_control::wire::Lane;
 use std::collections::{BTreeMap, VecDeque};
 
-/// An end that hears nothing for so long gives its link up, in ms.
+/// Idle timeout of a link, in ms.
 const SILENCE_MS: u64 = 8_000;
-/// A dial is given up after so long, in ms, and what waits for it is dropped.
+/// Dial timeout, in ms. Packets queued for a failed dial are dropped.
 const DIAL_MS: u64 = 3_000;
-/// Between two tries of it, in ms.
+/// Interval between dial attempts, in ms.
 const DIAL_AGAIN_MS: u64 = 250;
-/// What is stuck on a way is tried again so often, in ms.
+/// Retransmission interval on a cut path, in ms.
 const RESEND_MS: u64 = 200;
-/// Packets that wait for a dial.
+/// Maximum number of packets queued for a dial.
 const WAITING_MAX: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Network {
-    /// Ways that are cut, from and to, and since when.
+    /// Cut paths as (from, to), with the time of the cut.
     cut: BTreeMap<(usize, usize), u64>,
-    /// Of datagrams, in percent.
+    /// Datagram loss, in percent.
     pub(super) loss: u64,
     links: BTreeMap<(usize, usize), Link>,
     dials: BTreeMap<(usize, usize), Dial>,
@@ -37,16 +36,16 @@ pub(super) struct Network {
 
 struct Link {
     epoch: u64,
-    /// Which of both ends is held, the lesser board's first.
+    /// Whether each end is open, lower-numbered node first.
     held: [bool; 2],
-    /// By sender.
+    /// Messages in flight, by sender and lane.
     lanes: BTreeMap<(usize, Lane), Queue>,
 }
 
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Vec<u8>>,
-    /// When the last of them arrives.
+    /// Arrival time of the last queued message.
     last: u64,
 }
 
@@ -60,17 +59,18 @@ enum Packet {
     Datagram(Vec<u8>),
 }
 
-/// Something that happens at one board.
+/// A network event at one node.
 pub(super) enum Turn {
-    /// From another board.
+    /// A datagram arrives from the given node.
     Datagram(usize, Vec<u8>),
-    /// The next message of a lane arrives: sender, link.
+    /// The next message of a lane arrives. The fields are the sender, the link epoch and the lane.
     Arrive(usize, u64, Lane),
-    /// It tries to reach another board.
+    /// The node tries to connect to the given node.
     Dial(usize),
-    /// It has heard nothing of the other end of a link since then.
+    /// A link's idle timeout expires. The fields are the peer, the link epoch and the start of the
+    /// silence.
     Silence(usize, u64, u64),
-    /// It hears that a link is no more.
+    /// The node learns that a link was closed.
     Closed(usize, u64),
 }
 
@@ -91,7 +91,7 @@ impl Network {
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.cut.contains_key(&(from, to))
     }
-    /// Neither way between two is cut any more.
+    /// Restores both directions between two nodes.
     pub(super) fn open(&mut self, one: usize, other: usize) {
         self.cut.remove(&(one, other));
         self.cut.remove(&(other, one));
@@ -100,7 +100,7 @@ impl Network {
         let link = self.links.get_mut(&pair(one, other))?;
         (link.epoch == epoch).then_some(link)
     }
-    /// Links of a board, as the other board and epoch.
+    /// Returns the peer and epoch of each link of node `n`.
     fn links_of(&self, n: usize) -> Vec<(usize, u64)> {
         let own = self.links.iter().filter(|((a, b), _)| *a == n || *b == n);
         own.map(|((a, b), link)| (a + b - n, link.epoch)).collect()
@@ -127,7 +127,7 @@ impl Cluster {
         }
     }
 
-    /// The way from one to the other is no more.
+    /// Cuts the path from `from` to `to`, in that direction only.
     pub(super) fn cut(&mut self, from: usize, to: usize) {
         if from == to || self.network.is_cut(from, to) {
             return;
@@ -140,7 +140,7 @@ impl Cluster {
         self.network.cut.clear();
     }
 
-    /// Nothing comes from a board any more, or nothing to another one.
+    /// Starts the idle timeout at the peers of node `n`, or only at `to` if given.
     pub(super) fn fall_silent(&mut self, n: usize, to: Option<usize>) {
         let since = self.now;
         for (other, epoch) in self.network.links_of(n) {
@@ -152,7 +152,7 @@ impl Cluster {
         }
     }
 
-    /// Its agent is no more, and knows of no link.
+    /// Drops a node's link ends and dials because its agent has died.
     pub(super) fn drop_links(&mut self, n: usize) {
         self.fall_silent(n, None);
         for (other, epoch) in self.network.links_of(n) {
@@ -166,7 +166,7 @@ impl Cluster {
         self.network.dials.retain(|(from, _), _| *from != n);
     }
 
-    /// Whether nothing came from one to the other since then.
+    /// Returns whether nothing could get from `from` to `to` since the time `since`.
     fn is_silent(&self, from: usize, to: usize, since: u64) -> bool {
         let node = &self.nodes[from];
         let cut = self.network.cut.get(&(from, to)).copied();
@@ -176,7 +176,7 @@ impl Cluster {
         all.any(|began| began <= since)
     }
 
-    /// Both can hear each other.
+    /// Returns whether both nodes are up and can reach each other.
     pub(super) fn is_open(&self, one: usize, other: usize) -> bool {
         let is_there = |n: usize| {
             let node = &self.nodes[n];
@@ -216,7 +216,7 @@ impl Cluster {
         self.put(from, to, Packet::Datagram(bytes));
     }
 
-    /// On its way, or waiting for one.
+    /// Sends a packet, or queues it until a link exists.
     fn put(&mut self, from: usize, to: usize, packet: Packet) {
         let (Packet::Message(_, bytes) | Packet::Datagram(bytes)) = &packet;
         for byte in bytes {
@@ -327,7 +327,7 @@ impl Cluster {
             return self.after(RESEND_MS, Event::Net(to, turn));
         }
         if !link.is_held(to, from) {
-            // Nobody knows this link here: a reset.
+            // The receiver does not know this link and responds with a reset.
             if answers {
                 self.after(2, Event::Net(from, Turn::Closed(to, epoch)));
             }
@@ -362,7 +362,7 @@ impl Cluster {
         }
     }
 
-    /// A board lets go of its end, and tells the other one if it can.
+    /// Closes node `n`'s end of a link and notifies the peer if the path is open.
     pub(super) fn give_up(&mut self, n: usize, other: usize, epoch: u64) {
         let Some(link) = self.network.link(n, other, epoch) else {
             return;
@@ -380,7 +380,7 @@ impl Cluster {
         self.input(n, Input::Heard(Heard::Disconnected(id(other))));
     }
 
-    /// A link dies with what is on it.
+    /// Closes a link and drops its messages in flight.
     pub(super) fn break_link(&mut self, one: usize, other: usize) {
         if let Some(link) = self.network.links.get(&pair(one, other)) {
             let epoch = link.epoch;
@@ -388,7 +388,8 @@ impl Cluster {
         }
     }
 
-    /// Whom a board may talk to from now on, and what it should be.
+    /// Applies a node's new trust settings. Closes links to removed nodes and schedules a check of
+    /// the certificate's role.
     pub(super) fn trust(&mut self, n: usize, trust: Trust) {
         self.nodes[n].trust = trust;
         for (other, epoch) in self.network.links_of(n) {

@@ -1,11 +1,10 @@
-//! How a program of a later version talks: kinds that this one does not know,
-//! and fields behind those that it knows.
+//! Imitates a future version, which sends unknown message kinds and appends fields to known ones.
 
 use crate::chance::Chance;
 use skep_control::engine::Message;
 use skep_control::wire::Lane;
 
-/// Kinds are numbered; no version has had so many.
+/// A message kind number higher than any version has used.
 const KIND: u8 = 60;
 
 fn noise(chance: &mut Chance, most: u64) -> Vec<u8> {
@@ -14,14 +13,14 @@ fn noise(chance: &mut Chance, most: u64) -> Vec<u8> {
         .collect()
 }
 
-/// The same, and more.
+/// Encodes a message with random trailing bytes.
 pub(super) fn encode(message: &Message, chance: &mut Chance) -> Vec<u8> {
     let mut bytes = message.to_bytes();
     bytes.extend(noise(chance, 40));
     bytes
 }
 
-/// What only its like understand.
+/// Occasionally returns an extra message of an unknown kind.
 pub(super) fn also(chance: &mut Chance) -> Option<(Lane, Vec<u8>)> {
     if !chance.percent(5) {
         return None;
@@ -29,7 +28,7 @@ pub(super) fn also(chance: &mut Chance) -> Option<(Lane, Vec<u8>)> {
     let lane = [Lane::Consensus, Lane::Gossip, Lane::Control][chance.below(3) as usize];
     let mut bytes = vec![KIND + chance.below(60) as u8];
     bytes.extend(noise(chance, 40));
-    // A kind within a kind that is known.
+    // Wrap the unknown kind in a known message.
     if chance.percent(30) && lane != Lane::Control {
         let wrap = match lane {
             Lane::Consensus => Message::Consensus,
@@ -40,7 +39,7 @@ pub(super) fn also(chance: &mut Chance) -> Option<(Lane, Vec<u8>)> {
     Some((lane, bytes))
 }
 
-/// A datagram of another version of probes.
+/// Returns a datagram of an unknown probe protocol version.
 pub(super) fn datagram(chance: &mut Chance) -> Vec<u8> {
     let mut bytes = vec![200 + chance.below(50) as u8];
     bytes.extend(noise(chance, 60));

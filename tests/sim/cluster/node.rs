@@ -1,7 +1,7 @@
-//! One board: an engine, and everything of it that outlives the engine.
+//! One simulated node: an engine and the state that outlives it.
 //!
-//! Its clocks are its own: the monotonic one begins anew with each power-up,
-//! anywhere; the other one says what chance likes.
+//! Each node has its own clocks. The monotonic clock restarts from a random value at each boot, and
+//! the wall clock is arbitrary.
 
 use super::broken::Broken;
 use super::vault::Vault;
@@ -18,14 +18,14 @@ use skep_control::worker::Observation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// What a card held once: all that a board has.
+/// A copy of all persistent state of a node.
 #[derive(Clone)]
 pub(super) struct Card {
     disk: Disk,
     executor: Executor,
     vault: Vault,
     member: Option<Member>,
-    /// Which membership it is of.
+    /// The node's join count when the copy was made, which identifies the membership.
     pub(super) joins: u64,
 }
 
@@ -35,38 +35,38 @@ pub(super) struct Node {
     pub(super) disk: Disk,
     pub(super) executor: Executor,
     pub(super) vault: Vault,
-    /// What its certificate says; as durable as the disk.
+    /// The membership in the node's certificate. It is as durable as the disk.
     pub(super) member: Option<Member>,
     pub(super) joins: u64,
     pub(super) starts: u64,
-    /// On the world's clock.
+    /// Next wakeup, in simulation time.
     pub(super) wake_at: Option<u64>,
-    /// Since when it does not answer: it is off, or its agent ended.
+    /// The time at which the node lost power or its agent died.
     pub(super) off_since: Option<u64>,
-    /// It is not to start.
+    /// Prevents the node from starting.
     pub(super) is_away: bool,
     pub(super) is_link_stalled: bool,
-    /// It stands still, since then and until then.
+    /// Start and end time of a freeze.
     pub(super) still: Option<(u64, u64)>,
-    /// Everything that it does takes up to so much longer, in ms.
+    /// Maximum extra delay of each operation, in ms.
     pub(super) lag_ms: u64,
-    /// Whom it may talk to, and what it should be.
+    /// The node's list of removed peers and its expected role.
     pub(super) trust: Trust,
-    /// How often it may have lost what was not written, or what was.
+    /// Number of times the node may have lost data, synced or not.
     pub(super) losses: u64,
-    /// How often it got another address.
+    /// Number of address changes.
     pub(super) moves: u8,
-    /// What its network was told last.
+    /// The last routes that the engine produced.
     pub(super) routes: Routes,
-    /// Its network leads to others as the last agent was told.
+    /// The previous agent's forwarding rules are still in the kernel.
     leads_on: bool,
     pub(super) card: Option<Card>,
     pub(super) wall: i64,
-    /// What ran when the power went.
+    /// Tasks that were running at a power cut.
     lost: BTreeSet<TaskId>,
-    /// Until when the executor is at work on a task.
+    /// The time until which the executor is busy with each task.
     busy: BTreeMap<TaskId, u64>,
-    /// Its monotonic clock is ahead of the world's by this.
+    /// Offset of the node's monotonic clock from simulation time, in ms.
     ahead: i64,
 }
 
@@ -86,7 +86,7 @@ pub(super) fn describe(n: usize) -> NodeDescription {
     }
 }
 
-/// A signature, as far as a simulation needs one.
+/// Fake signing keys that use a simple checksum.
 struct Mark(NodeId);
 
 impl Keys for Mark {
@@ -141,7 +141,7 @@ impl Node {
     pub(super) fn is_on(&self) -> bool {
         self.engine.is_some()
     }
-    /// It runs and can prove who it is: its port is open.
+    /// Returns whether the agent is running and unlocked, so that it can accept connections.
     pub(super) fn is_there(&self) -> bool {
         self.is_on() && !self.vault.is_locked()
     }
@@ -149,12 +149,12 @@ impl Node {
         let (_, until) = self.still?;
         (until > now).then_some(until)
     }
-    /// When its engine is to be woken.
+    /// Returns when the engine should next be woken.
     pub(super) fn wakes_at(&self) -> Option<u64> {
         let wake = self.wake_at.filter(|_| self.is_on())?;
         Some(wake.max(self.still_until(wake).unwrap_or(0)))
     }
-    /// Where it is, which its agent may not have seen yet.
+    /// Returns the node's current address, which its agent may not have noticed yet.
     pub(super) fn addr(&self) -> SocketAddr {
         moves::addr(self.n, self.moves)
     }
@@ -185,7 +185,7 @@ impl Node {
         (at.0 as i64).saturating_sub(self.ahead).max(0) as u64
     }
 
-    /// What its card holds now.
+    /// Saves a copy of the node's disk.
     pub(super) fn copy_card(&mut self) {
         self.card = Some(Card {
             disk: self.disk.clone(),
@@ -196,7 +196,7 @@ impl Node {
         });
     }
 
-    /// Its card, which is out of the board, is what it once was.
+    /// Restores an earlier copy of the disk while the node is off.
     pub(super) fn put_card(&mut self, card: Card, chance: &mut Chance) {
         self.disk = card.disk;
         self.disk.lose_power(chance);
@@ -208,15 +208,15 @@ impl Node {
         self.losses += 1;
     }
 
-    /// Its card, while its agent is away, forgets a bit: what was told or done
-    /// after that may be forgotten, too.
+    /// Flips a bit in a log while the agent is down. Everything recorded after that bit may be lost
+    /// too.
     pub(super) fn forget_a_bit(&mut self, chance: &mut Chance) {
         self.disk.forget_a_bit(chance);
         self.executor.begin_anew();
         self.losses += 1;
     }
 
-    /// The board goes dark.
+    /// Cuts the node's power.
     pub(super) fn lose_power(&mut self, now: u64, chance: &mut Chance) {
         self.end_agent(now);
         self.disk.lose_power(chance);
@@ -228,8 +228,8 @@ impl Node {
         self.ahead = chance.below(1 << 30) as i64 - now as i64;
     }
 
-    /// The agent alone is killed; what it had handed to the kernel is written
-    /// some time, or not when it was not handed over yet.
+    /// Kills only the agent. Writes that had reached the kernel become durable, and the others are
+    /// lost.
     pub(super) fn kill_agent(&mut self, now: u64, chance: &mut Chance) {
         self.end_agent(now);
         if chance.percent(50) {
@@ -275,7 +275,7 @@ impl Node {
         self.engine = Some(engine);
     }
 
-    /// The engine gets the keys that are no secret any more.
+    /// Passes the unlocked keys to the engine.
     pub(super) fn give_keys(&mut self) {
         if let (Some(engine), Some(keys)) = (&mut self.engine, self.vault.log_keys()) {
             let unlocked = engine.unlock(&keys);
@@ -294,7 +294,7 @@ fn short(seen: &Observation) -> String {
 }
 
 impl Cluster {
-    /// The agent of a board starts, unless it runs.
+    /// Starts a node's agent unless it is running or the node is kept off.
     pub(super) fn start(&mut self, n: usize) {
         if self.nodes[n].is_on() || self.nodes[n].is_away {
             return;
@@ -331,7 +331,7 @@ impl Cluster {
             let node = &mut self.nodes[n];
             let (after, fate) = node.executor.begin(step, self.is_calm, &mut self.chance);
             let after = after + self.chance.below(node.lag_ms);
-            // Steps of one task are done one after the other.
+            // The steps of one task run sequentially.
             let task = fate.task().clone();
             let begin = node.busy.get(&task).copied().unwrap_or(0).max(now);
             node.busy.insert(task, begin + after);
@@ -374,8 +374,8 @@ impl Cluster {
 
     pub(super) fn fate(&mut self, n: usize, start: u64, fate: Fate) {
         let node = &mut self.nodes[n];
-        // Deaths come whether or not an agent watches; the rest of the
-        // executor's work is the agent's and went with it.
+        // Containers can exit without an agent. All other executor work is lost with the agent that
+        // started it.
         let is_own = node.starts == start && node.is_on();
         if !is_own && !matches!(fate, Fate::Die(_, Some(_), _)) {
             return;
