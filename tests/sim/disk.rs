@@ -1,5 +1,5 @@
-//! A disk that loses power: writes that nobody waited for are whole, gone or
-//! torn by sectors.
+//! A simulated disk. At a power cut, each unsynced write is kept, lost or torn at sector
+//! boundaries.
 
 use crate::chance::Chance;
 use skep_control::journal::{Log, SEGMENT_BYTES, Write};
@@ -10,7 +10,7 @@ const SECTOR: usize = 512;
 pub(crate) struct Disk {
     consensus: Vec<u8>,
     node: Vec<u8>,
-    /// Not synced yet, oldest first, with the number of their effects.
+    /// Unsynced writes, oldest first, each with the sequence number of its effects.
     under_way: Vec<(u64, Write)>,
 }
 
@@ -32,8 +32,8 @@ impl Disk {
         }
     }
 
-    /// The power goes: each log keeps what was synced, and of what was under
-    /// way whatever chance leaves.
+    /// Simulates a power cut. Each log keeps its synced data and a random prefix of its unsynced
+    /// writes, the last of which may be torn.
     pub(crate) fn lose_power(&mut self, chance: &mut Chance) {
         let mut lost: Vec<Log> = Vec::new();
         for (_, write) in std::mem::take(&mut self.under_way) {
@@ -54,7 +54,7 @@ impl Disk {
         }
     }
 
-    /// The card forgets a bit of one of the logs, if there is anything in it.
+    /// Flips a random bit in one of the logs, unless that log is empty.
     pub(crate) fn forget_a_bit(&mut self, chance: &mut Chance) {
         let log = [Log::Consensus, Log::Node][chance.below(2) as usize];
         let file = self.file(log);
@@ -65,7 +65,7 @@ impl Disk {
         }
     }
 
-    /// Everything that was to be written is durable.
+    /// Returns whether all writes are durable.
     pub(crate) fn is_written(&self) -> bool {
         self.under_way.is_empty()
     }

@@ -1,12 +1,12 @@
-//! Containers that start, fail and die, outliving the agent but not the
-//! machine.
+//! A simulated executor. Its containers start, fail and exit. They survive an agent restart but not
+//! a power cut.
 
 use crate::chance::Chance;
 use skep_control::model::*;
 use skep_control::worker::{Observation, Step};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A process is up after that at most, in ms, unless the story has it otherwise.
+/// Default maximum start time of a container, in ms.
 const START_MS: u64 = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,17 +24,17 @@ pub(crate) struct Container {
     pub(crate) image: String,
     pub(crate) args: Vec<String>,
     pub(crate) is_fenced: bool,
-    /// Distinguishes runs, so that an old death does not end a new one.
+    /// Run number, so that an exit scheduled for an earlier run does not end a later one.
     pub(crate) run: u64,
 }
 
-/// What will happen to a container, unless something else does before.
+/// A scheduled state change of a container. An earlier change can make it obsolete.
 #[derive(Clone, Debug)]
 pub(crate) enum Fate {
     Prepare(TaskId, Box<Container>),
     Reject(TaskId),
     Start(TaskId),
-    /// Of one run, or of whichever is up.
+    /// Ends the given run, or the current run if `None`, with an exit code.
     Die(TaskId, Option<u64>, i64),
     Remove(TaskId),
 }
@@ -53,7 +53,7 @@ impl Fate {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Executor {
-    /// Processes may take so long to come up, in ms; at least thirty.
+    /// Maximum start time of a container, in ms. Values below 30 count as 30.
     pub(crate) start_ms: u64,
     pub(crate) containers: BTreeMap<TaskId, Container>,
     /// Every task whose process ever ran.
@@ -63,20 +63,20 @@ pub(crate) struct Executor {
 }
 
 impl Executor {
-    /// The cluster goes on from older tables: what they do not know to be over
-    /// may begin again, as the same attempt.
+    /// Allows attempts whose containers are gone to start again, because the cluster has reverted
+    /// to an older state.
     pub(crate) fn go_back(&mut self) {
         let containers = &self.containers;
         self.ever_started
             .retain(|task| containers.contains_key(task));
     }
 
-    /// The node no longer knows which attempts it has made.
+    /// Clears the history of attempts, because the node has lost it.
     pub(crate) fn begin_anew(&mut self) {
         self.ever_started.clear();
     }
 
-    /// What a step leads to, and after how many milliseconds.
+    /// Starts a step. Returns its duration in ms and its outcome.
     pub(crate) fn begin(&mut self, step: Step, is_calm: bool, chance: &mut Chance) -> (u64, Fate) {
         match step {
             Step::Prepare(run) => {
@@ -85,7 +85,7 @@ impl Executor {
                     "attempt {} is used twice",
                     run.task
                 );
-                // What is asked for anew is given up no more.
+                // A new prepare step cancels an earlier removal.
                 self.given_up.remove(&run.task);
                 let image = run.spec.container_spec.image.clone();
                 let fails = image == "bad" || (!is_calm && chance.percent(5));
@@ -114,7 +114,7 @@ impl Executor {
                 (after, Fate::Die(task, None, code))
             }
             Step::Remove { task } => {
-                // What is being prepared is given up.
+                // Cancel any preparation in progress.
                 self.given_up.insert(task.clone());
                 (1 + chance.below(20), Fate::Remove(task))
             }
@@ -124,7 +124,8 @@ impl Executor {
         }
     }
 
-    /// What is seen when it happens; and what will follow by itself.
+    /// Applies a state change. Returns the resulting observation and any follow-up change with its
+    /// delay.
     pub(crate) fn happen(
         &mut self,
         fate: Fate,
@@ -193,7 +194,7 @@ impl Executor {
         (Some(started(&task)), dies)
     }
 
-    /// The agent starts again: what is there.
+    /// Returns the container states that a restarting agent finds.
     pub(crate) fn found(&self, lost: &BTreeSet<TaskId>) -> Vec<Observation> {
         let seen = self.containers.iter().map(|(task, container)| {
             let task = task.clone();
@@ -210,13 +211,13 @@ impl Executor {
         seen.collect()
     }
 
-    /// Everything is as it was when `then` was copied; runs count on.
+    /// Restores the state from the copy `then`, but keeps the run counter.
     pub(crate) fn put_back(&mut self, then: Self) {
         let runs = self.runs;
         *self = Self { runs, ..then };
     }
 
-    /// The machine goes down. Returns what ran.
+    /// Simulates a power cut. Returns the tasks that were running.
     pub(crate) fn lose_power(&mut self) -> BTreeSet<TaskId> {
         let mut lost = BTreeSet::new();
         for (task, container) in &mut self.containers {

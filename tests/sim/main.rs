@@ -1,17 +1,16 @@
-//! Seeded simulation: real engines under virtual time.
+//! Seeded simulation of real engines in virtual time.
 //!
-//! | read | for |
+//! | module | purpose |
 //! |---|---|
-//! | `replay` | which worlds are tried, and how one is tried again |
-//! | `alone/` | one node: its disk tears, its agent dies, users change their minds |
-//! | `cluster/` | several nodes, what goes wrong between them, and what must hold |
-//! | `many` | a leader of many nodes |
-//! | `executor` | containers that start, fail and die |
-//! | `disk` | writes that nobody waited for |
-//! | `chance` | the one source of it |
+//! | `replay` | chooses the seeds and replays a failed one |
+//! | `alone/` | one node with torn writes, agent crashes and random requests |
+//! | `cluster/` | several nodes, network faults and cluster invariants |
+//! | `many` | one leader with many nodes |
+//! | `executor` | containers that start, fail and exit |
+//! | `disk` | loss of unsynced writes |
+//! | `chance` | the random number generator |
 //!
-//! One seed decides everything. Invariant: nothing here sleeps or reads a
-//! clock.
+//! Invariant: the seed determines everything. Nothing here sleeps or reads a real clock.
 
 mod alone;
 mod chance;
@@ -24,7 +23,7 @@ mod replay;
 use alone::Board;
 use chance::Chance;
 
-/// Tells of what happened when the story ends badly.
+/// Prints the recent trace when a test panics.
 struct Told<'a>(&'a std::cell::RefCell<Board>);
 
 impl Drop for Told<'_> {
@@ -57,7 +56,7 @@ fn faults_lose_nothing_and_end_in_what_is_wanted() {
 }
 
 #[test]
-fn an_idle_node_writes_nothing_and_wakes_for_nothing() {
+fn idle_node_writes_nothing_and_runs_no_steps() {
     let mut board = Board::new(Chance::new(7));
     board.calm();
     board.init();
@@ -80,7 +79,7 @@ fn one_change_is_acknowledged_after_one_write() {
 }
 
 #[test]
-fn nothing_of_a_tasks_running_goes_into_the_replicated_log() {
+fn task_restarts_do_not_write_to_the_raft_log() {
     let mut board = Board::new(Chance::new(7));
     board.calm();
     board.init();

@@ -1,5 +1,4 @@
-//! A leader of many nodes: what the bench measures at its full size is right
-//! at a smaller one.
+//! Runs a smaller version of the large-cluster benchmark and checks its results.
 
 use skep_tests::Crowd;
 
@@ -8,7 +7,7 @@ const SERVICES: usize = 5;
 const REPLICAS: u64 = 300;
 
 #[test]
-fn a_leader_of_many_places_tells_and_hears_them_all() {
+fn leader_schedules_and_tracks_tasks_on_many_nodes() {
     let mut crowd = Crowd::new();
     crowd.join(NODES);
     crowd.rest(20_000);
@@ -20,7 +19,7 @@ fn a_leader_of_many_places_tells_and_hears_them_all() {
     assert_eq!(crowd.placed(), SERVICES * REPLICAS as usize);
     assert!(crowd.report_all() >= NODES - 1, "all but the leader's own");
     crowd.rest(20_000);
-    // Some are on the leader itself, which runs nothing here.
+    // Some tasks are assigned to the leader, which runs no containers in this test.
     let running = crowd.running("s0");
     assert!(
         (REPLICAS as usize - 10..=REPLICAS as usize).contains(&running),
@@ -31,7 +30,7 @@ fn a_leader_of_many_places_tells_and_hears_them_all() {
     assert_eq!(crowd.acknowledged, before + 1);
     crowd.lose(7);
     crowd.rest(60_000);
-    // Its tasks are given up once their replacements run.
+    // The lost node's tasks are dropped only once their replacements run.
     assert!(crowd.placed() > SERVICES * REPLICAS as usize);
     crowd.report_all();
     crowd.rest(20_000);

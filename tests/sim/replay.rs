@@ -88,8 +88,8 @@ fn run(fixed: Vec<u64>, fresh: Range<u64>, file: &Path, scenario: impl Fn(u64) +
     failed.into_inner().unwrap()
 }
 
-/// Tells a story a second time: it must end in the same way, or nobody could look
-/// into one that went wrong.
+/// Runs a scenario twice and asserts identical results. Without determinism, failures could not be
+/// replayed.
 pub(crate) fn twice<T: PartialEq + Debug>(seed: u64, story: impl Fn() -> T) -> T {
     let (first, second) = (story(), story());
     assert_eq!(first, second, "seed {seed} is not the same twice");

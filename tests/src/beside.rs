@@ -1,24 +1,24 @@
-//! A program that runs beside the test: a client that follows something.
+//! Runs a program in the background during a test, such as a client that follows a stream.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Read at once, in bytes.
+/// Size of the read buffer, in bytes.
 const PIECE: usize = 4096;
 
-/// A program under way; dropping it ends it.
+/// A background process, which is killed on drop.
 pub struct Beside {
     child: Child,
     said: Arc<Mutex<String>>,
 }
 
 impl Beside {
-    /// Starts it.
+    /// Starts `command` and captures its output.
     ///
     /// # Panics
-    /// When there is no such program.
+    /// If the program cannot be started.
     pub fn start(command: &mut Command) -> Self {
         command.stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -33,27 +33,27 @@ impl Beside {
         Self { child, said }
     }
 
-    /// All that it wrote so far, on both of its streams.
+    /// Returns the combined stdout and stderr so far.
     pub fn said(&self) -> String {
         let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
         said.clone()
     }
 
-    /// Ends it as Ctrl-C does, and gives all that it wrote.
+    /// Sends SIGINT, waits for the process to exit and returns all its output.
     ///
     /// # Panics
-    /// When it does not end.
+    /// If the process does not exit in time.
     pub fn interrupt(mut self) -> String {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let _ = pid.map(|pid| kill_process(pid, Signal::INT));
         crate::until("it ends at Ctrl-C", || self.is_over().then_some(()));
-        // What it wrote last is read a moment later.
+        // Wait for the reader threads to drain the pipes.
         crate::until("all is read", || {
             (Arc::strong_count(&self.said) == 1).then(|| self.said())
         })
     }
 
-    /// Whether it came to its end.
+    /// Returns whether the process has exited.
     pub fn is_over(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }

@@ -1,8 +1,8 @@
-//! Operators ask for whatever they like, and remember what they were promised.
+//! Simulated operators, which send random requests and track which were acknowledged.
 //!
-//! Who asks waits for some seconds. What was not answered, or refused without
-//! saying that nothing was done, may come true, and so may what is still under
-//! way when a later question is answered.
+//! An operator waits a few seconds for a response. A request may still take effect if it got no
+//! response, if its error does not rule that out, or if it is still in flight when a later request
+//! is answered.
 
 use super::node::{describe, id};
 use super::{Cluster, Event};
@@ -14,21 +14,21 @@ use skep_control::model::*;
 use skep_control::request::{Answer, Kind};
 use std::collections::BTreeMap;
 
-/// How long an operator waits for an answer, in ms.
+/// Timeout of an operator's request, in ms.
 const PATIENCE_MS: u64 = 5_000;
-/// How often a certificate is asked for until it is there, in ms.
+/// Retry interval of a certificate request, in ms.
 const CERTIFY_AGAIN_MS: u64 = 2_000;
-/// Services at the same time.
+/// Maximum number of services at a time.
 const SERVICES_MAX: usize = 4;
 
-/// What is known of one thing that operators change.
+/// The values that one object may legally have.
 #[derive(Clone, Debug)]
 pub(super) struct Promise<T> {
-    /// As it was acknowledged.
+    /// The last acknowledged value.
     pub(super) kept: T,
-    /// What was acknowledged before.
+    /// Earlier acknowledged values.
     pub(super) was: Vec<T>,
-    /// Asked for and not settled, by ticket.
+    /// Requested values whose outcome is unknown, with their tickets.
     pub(super) maybe: Vec<(u64, T)>,
 }
 
@@ -42,12 +42,12 @@ impl<T: PartialEq> Promise<T> {
     }
 }
 
-/// What a question was about.
+/// The object that a request changes, and the requested value.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum About {
-    /// `None`: it is to be removed.
+    /// `None` requests removal of the service.
     Service(String, Option<Box<ServiceSpec>>),
-    /// `None`: it is to be out of the tables.
+    /// `None` requests removal of the node.
     Node(usize, Option<Availability>),
     Certificate(usize),
     Swarm(Box<ClusterSpec>),
@@ -55,7 +55,7 @@ pub(super) enum About {
 }
 
 pub(super) struct Asked {
-    /// Who was asked.
+    /// The node that received the request.
     n: usize,
     about: About,
 }
@@ -64,14 +64,14 @@ pub(super) struct Asked {
 pub(super) struct Operators {
     tickets: u64,
     pub(super) open: BTreeMap<u64, Asked>,
-    /// Of the question that somebody waits for.
+    /// The latest response and its ticket.
     answer: Option<(u64, Result<Answer, Refusal>)>,
     pub(super) services: BTreeMap<String, Promise<Option<ServiceSpec>>>,
-    /// What nodes may take; `None`: not in the tables.
+    /// Each node's availability. `None` means that the node is not in the cluster state.
     pub(super) nodes: BTreeMap<usize, Promise<Option<Availability>>>,
-    /// Nothing before it is founded.
+    /// `None` until `swarm init`.
     pub(super) swarm: Option<Promise<ClusterSpec>>,
-    /// Certificates that came, for whom and as what.
+    /// Certificates that were issued but not yet delivered, as node and role.
     certified: Vec<(usize, NodeRole)>,
 }
 
@@ -128,12 +128,12 @@ impl Operators {
         self.answer = Some((ticket, answer));
     }
 
-    /// Nothing that this board was asked is answered any more.
+    /// Drops the open requests to node `n`, which will never be answered.
     pub(super) fn forget_asked(&mut self, n: usize) {
         self.open.retain(|_, asked| asked.n != n);
     }
 
-    /// A leader's tables hold whatever was promised.
+    /// Checks that a leader's state contains every acknowledged change.
     pub(super) fn hold(&self, view: &View<'_>) {
         if let (Some(promise), Some(found)) = (&self.swarm, view.cluster()) {
             assert!(
@@ -178,10 +178,10 @@ fn settle<T>(
             let kept = promise.maybe.swap_remove(at).1;
             let before = std::mem::replace(&mut promise.kept, kept);
             promise.was.push(before);
-            // Earlier ones that nobody will answer are overtaken.
+            // This change supersedes earlier requests that will never be answered.
             promise.maybe.retain(|(of, _)| *of > ticket || is_open(*of));
         }
-        // It may have been made.
+        // The change may have been applied despite the error.
         Err(refusal) if matches!(refusal.kind, Kind::Unavailable | Kind::Internal) => {}
         Err(_) => {
             promise.maybe.swap_remove(at);
@@ -197,7 +197,7 @@ impl Cluster {
         self.operators.answered(ticket, answer);
     }
 
-    /// Its answer, if there is one in time.
+    /// Sends a request to node `n`. Returns the response if it succeeds in time.
     pub(super) fn ask(&mut self, n: usize, request: Request, about: About) -> Option<Answer> {
         self.ask_within(n, request, about, PATIENCE_MS)?.ok()
     }
@@ -253,7 +253,8 @@ impl Cluster {
         let cluster = cluster.id;
         let node = &mut self.nodes[0];
         node.joins += 1;
-        // It forgot its attempts when it left, and an older assignment may be under way.
+        // A node discards its attempt history when it leaves, and an older assignment may still be
+        // in flight.
         node.executor.begin_anew();
         node.member = Some(Member {
             cluster,
@@ -264,7 +265,7 @@ impl Cluster {
         });
     }
 
-    /// A board becomes a member, if it is none.
+    /// Joins node `n` to the cluster unless it is a member. Returns whether it joined.
     pub(super) fn join(&mut self, n: usize, wants: NodeRole) -> bool {
         let Some(leader) = self.leader() else {
             return false;
@@ -291,8 +292,8 @@ impl Cluster {
             availability: Availability::Active,
             wants,
         };
-        // A node that is known keeps what it may take, also where nobody knows
-        // whether the last change of that was made.
+        // A known node keeps its availability when it rejoins, even if the outcome of the last
+        // change to it is unknown.
         let is_known = |of: &Promise<Option<Availability>>| {
             let maybe = of.maybe.iter().map(|(_, maybe)| maybe);
             maybe.chain([&of.kept]).all(Option::is_some)
@@ -309,7 +310,7 @@ impl Cluster {
         if let Some(kept @ Some(_)) = before
             && let Some(promise) = self.operators.nodes.get_mut(&n)
         {
-            // It may never have been removed.
+            // The node's removal may never have been applied.
             promise.maybe.push((0, kept));
         }
         if !self.nodes[n].is_on() || !self.view_of(n).is_some_and(is_free) {
@@ -335,7 +336,7 @@ impl Cluster {
         true
     }
 
-    /// A board leaves, whatever it is.
+    /// Makes node `n` leave with `--force`, whatever its role.
     pub(super) fn leave(&mut self, n: usize) {
         let request = Request::SwarmLeave { force: true };
         if self.ask(n, request, About::Other).is_some() {
@@ -346,7 +347,7 @@ impl Cluster {
         }
     }
 
-    /// A node has another certificate if it should, and the leader is there.
+    /// Requests a new certificate if the node's role has changed. Retries until the node has one.
     pub(super) fn certify(&mut self, n: usize, start: u64) {
         let node = &self.nodes[n];
         let wants = node.trust.role;
@@ -374,7 +375,7 @@ impl Cluster {
         self.input(leader, input);
     }
 
-    /// Certificates that were made reach who asked for them.
+    /// Delivers issued certificates to the nodes that requested them.
     pub(super) fn hand_out_certificates(&mut self) {
         for (n, role) in std::mem::take(&mut self.operators.certified) {
             let node = &mut self.nodes[n];
@@ -455,7 +456,7 @@ impl Cluster {
         self.ask(leader, request, about);
     }
 
-    /// A service that nothing is odd about.
+    /// Creates a plain replicated service with a working image.
     pub(super) fn serve(&mut self, leader: usize, name: &str, replicas: u64) {
         let mut spec = spec(name, replicas, "ok", &mut self.chance);
         spec.update_config = None;
@@ -518,8 +519,8 @@ impl Cluster {
         self.update_node(leader, n, about, |spec| spec.role = wanted);
     }
 
-    /// A board without a cluster joins, a member leaves. A manager only where
-    /// the others can do without it.
+    /// Joins node `n` if it is not a member, and otherwise makes it leave. A manager leaves only if
+    /// the others keep a quorum.
     fn go_or_come(&mut self, n: usize) {
         if self.nodes[n].member.is_none() {
             let role = match self.chance.percent(30) {
@@ -539,7 +540,7 @@ impl Cluster {
         }
     }
 
-    /// A row that nobody is behind any more.
+    /// Removes the record of a node that has left.
     fn remove_node(&mut self, leader: usize, n: usize) {
         if self.nodes[n].member.is_some() {
             return;

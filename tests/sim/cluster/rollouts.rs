@@ -1,10 +1,9 @@
-//! Services that are updated over and over, while their tasks fail, agents end
-//! and users change their minds.
+//! Updates services repeatedly while tasks fail, agents crash and new updates interrupt old ones.
 //!
-//! - At any moment as many slots have a process as the spec allows: only those
-//!   that are being replaced, or whose own task has failed, have none.
-//! - Every update ends.
-//! - What is rolled back is what it was before, to the letter.
+//! - A slot may lack a running container only if it is being replaced within the spec's limits, or
+//!   if its own task failed.
+//! - Every update terminates.
+//! - A rollback restores the previous spec exactly.
 
 use super::checks::Slot;
 use super::node::{Node, id};
@@ -18,41 +17,42 @@ use skep_control::request::Answer;
 use skep_control::worker::Observation;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a process takes to come up at most, in ms: long enough to be overtaken.
+/// Maximum container start time, in ms. It is long enough for another change to arrive in between.
 const SLOW_MS: u64 = 2_000;
-/// Changes that users make in a story.
+/// Number of changes per run.
 const CHANGES: usize = 10;
-/// The longest that an update may take, in ms: six tasks one after the other,
-/// each of which is watched for six seconds and restarted after two.
+/// Maximum duration of an update, in ms. It covers six tasks in sequence, each monitored for 6 s
+/// and restarted after 2 s.
 const UPDATE_MS: u64 = 300_000;
-/// Until a service that nothing is wrong with has all its tasks, in ms.
+/// Time allowed for a healthy service to start all its tasks, in ms.
 const START_MS: u64 = 30_000;
 
-/// Tasks of a node whose agent was killed may be moved for so long, in ms.
+/// How long after an agent crash its tasks may be rescheduled, in ms.
 const MOVED_MS: u64 = 15_000;
 
-/// Which slots have a process, and which may have none.
+/// Tracks which slots have a running container and which may lack one.
 #[derive(Default)]
 pub(super) struct Capacity {
     slots: BTreeMap<TaskId, Slot>,
-    /// Told to stop, some of them before they were up.
+    /// Tasks that received a stop step, possibly before they started.
     told: BTreeSet<TaskId>,
-    /// They had one.
+    /// Slots that have had a running container.
     ran: BTreeSet<Slot>,
-    /// They have none because their own task ended or did not begin.
+    /// Slots whose task exited by itself or failed to start.
     failed: BTreeSet<Slot>,
-    /// Their node may have been taken for lost, until then.
+    /// Slots whose node may be considered down, and the time at which that exemption ends.
     moved: BTreeMap<Slot, u64>,
-    /// How many slots of a service may be replaced at a time.
+    /// Number of slots of each service that an update may replace at a time.
     replaced: BTreeMap<ServiceId, u64>,
-    /// And on its way back.
+    /// The same limit for a rollback.
     replaced_back: BTreeMap<ServiceId, u64>,
-    /// They go back, or went and have not had all their tasks since.
+    /// Services that are rolling back, or that have not regained all their tasks since a rollback.
     back: BTreeSet<ServiceId>,
 }
 
 impl Capacity {
-    /// On the way back some may still be down from the way there.
+    /// Returns how many slots of the service may be down. During a rollback, some may still be down
+    /// from the update.
     fn most(&self, service: &ServiceId) -> u64 {
         let most = |of: &BTreeMap<ServiceId, u64>| of.get(service).copied().unwrap_or(0);
         match self.back.contains(service) {
@@ -72,8 +72,8 @@ impl Capacity {
         }
     }
 
-    /// `is_told`: its node has told it to stop. Returns whether a process has
-    /// ended.
+    /// Records an observation and returns whether a container exited. `is_told` means that its node
+    /// stopped it.
     fn saw(&mut self, seen: &Observation, is_told: bool) -> bool {
         let slot = seen.task().and_then(|task| self.slots.get(task)).cloned();
         let Some(slot) = slot else { return false };
@@ -86,7 +86,7 @@ impl Capacity {
             Observation::Exited { .. } if !is_told => {
                 self.failed.insert(slot);
             }
-            // Where the next task begins first, one that never ran costs nothing.
+            // With start-first, a rejected task costs no capacity.
             Observation::Rejected { .. } if self.most(&slot.0) != 0 => {
                 self.failed.insert(slot);
             }
@@ -95,7 +95,8 @@ impl Capacity {
         matches!(seen, Observation::Exited { .. })
     }
 
-    /// `live`: slots that are to have a process; `running`: those that have one.
+    /// Checks that no service has too many slots down. `live` holds the slots that should have a
+    /// container, and `running` those that do.
     fn check(&mut self, now: u64, live: &BTreeSet<Slot>, running: &BTreeSet<Slot>) {
         self.ran.retain(|slot| live.contains(slot));
         self.moved.retain(|_, until| *until > now);
@@ -115,7 +116,7 @@ impl Capacity {
     }
 }
 
-/// How many slots have no process while others take over, at most.
+/// Returns the maximum number of slots that `config` allows to be down at a time.
 fn replaced(spec: &ServiceSpec, config: Option<&UpdateConfig>) -> u64 {
     match config {
         Some(config) if config.order == "start-first" => 0,
@@ -125,7 +126,7 @@ fn replaced(spec: &ServiceSpec, config: Option<&UpdateConfig>) -> u64 {
     }
 }
 
-/// What the manager knows that knows the most.
+/// Returns the view of the manager with the highest state version.
 fn latest_view(nodes: &[Node]) -> Option<View<'_>> {
     let engines = nodes.iter().filter_map(|node| node.engine.as_ref());
     let views = engines.map(|engine| engine.view());
@@ -165,7 +166,7 @@ fn action(config: Option<&UpdateConfig>) -> &str {
     config.map_or("", |of| of.failure_action.as_str())
 }
 
-/// A change that was asked for.
+/// An accepted update or rollback request.
 struct Asked {
     service: ServiceId,
     is_rollback: bool,
@@ -174,7 +175,7 @@ struct Asked {
 }
 
 impl Cluster {
-    /// After a container's fate.
+    /// Checks service capacity after a container changes state.
     pub(super) fn checks_of_capacity(&mut self, seen: &Observation, is_told: bool) {
         self.see_who_goes_back();
         let Some(capacity) = &mut self.capacity else {
@@ -199,7 +200,8 @@ impl Cluster {
         capacity.check(self.now, &live.collect(), &running.collect());
     }
 
-    /// To be called before anybody who knows of it can be gone.
+    /// Records the services that are rolling back. Call it before killing a manager, which may be
+    /// the only one that knows.
     fn see_who_goes_back(&mut self) {
         let Some(capacity) = &mut self.capacity else {
             return;
@@ -255,12 +257,13 @@ impl Cluster {
         id
     }
 
-    /// Another image, sometimes more replicas, too; or back to what was before.
-    /// None if it was refused: somebody was faster.
+    /// Changes a service's image and sometimes adds replicas, or rolls it back. Returns `None` if
+    /// the request was rejected because of a concurrent change.
     fn change(&mut self, id: &ServiceId, is_settled: bool, number: usize) -> Option<Asked> {
         let service = self.service(id);
         let replicas = service.spec.mode.replicas();
-        // A slot that is given up and wanted again has nothing in between.
+        // Never scale down, because a slot that is removed and added again has no container in
+        // between.
         let is_smaller = |of: &ServiceSpec| of.mode.replicas() <= replicas;
         let may_go_back = service.previous_spec.as_ref().is_some_and(is_smaller);
         let rollback = may_go_back && self.chance.percent(20);
@@ -297,7 +300,7 @@ impl Cluster {
         })
     }
 
-    /// An agent is killed and comes back, a container dies.
+    /// Randomly restarts an agent, kills a container or does nothing.
     fn interrupt(&mut self) {
         let n = self.chance.below(self.nodes.len() as u64) as usize;
         let killed = match self.chance.below(10) {
@@ -317,7 +320,7 @@ impl Cluster {
         self.kill_agent(n);
     }
 
-    /// Waits for the end of an update, and looks at what came of it.
+    /// Waits for an update to end and checks its outcome.
     fn see_to_the_end(&mut self, asked: &Asked) {
         let end = self.now + UPDATE_MS;
         let troubles = self.now + self.chance.below(20_000);
@@ -335,7 +338,7 @@ impl Cluster {
         };
         let state = service.update_status.as_ref().map(|status| status.state);
         let is_back = state.is_some_and(UpdateState::is_rollback);
-        // Who asked for the way back has it in `after`.
+        // For an explicit rollback, `after` already holds the previous spec.
         let (wanted, previous) = match is_back && !asked.is_rollback {
             true => (&asked.before, None),
             false => (&asked.after, Some(&asked.before)),
@@ -365,7 +368,7 @@ impl Cluster {
         }
     }
 
-    /// Every slot has one process, made from the spec as it is now.
+    /// Waits until every slot has one container that matches the current spec.
     fn has_all(&mut self, service: &Service) {
         let wanted = match service.spec.mode.is_global() {
             true => self.nodes.len(),
@@ -412,7 +415,7 @@ fn updates_keep_the_capacity_and_end_and_go_back_to_what_was() {
                     open.insert(id.clone(), asked);
                 }
                 if cluster.chance.percent(40) {
-                    // The next change may come in between.
+                    // Let the next change interrupt this update.
                     let pause = cluster.chance.below(8_000);
                     cluster.interrupt();
                     cluster.run(pause);
@@ -431,7 +434,7 @@ fn updates_keep_the_capacity_and_end_and_go_back_to_what_was() {
 }
 
 #[test]
-fn a_slot_too_many_without_a_process_is_seen() {
+fn capacity_check_detects_too_many_slots_down() {
     let slot = |number| (ServiceId::from("s"), number, None);
     let told = std::panic::catch_unwind(|| {
         let mut capacity = Capacity::default();
@@ -440,7 +443,7 @@ fn a_slot_too_many_without_a_process_is_seen() {
         capacity.ran.clone_from(&all);
         capacity.failed.insert(slot(3));
         capacity.check(0, &all, &BTreeSet::from([slot(1)]));
-        // On the way back there may be two, and only then.
+        // Two slots may be down only during a rollback.
         capacity.replaced_back.insert("s".into(), 2);
         capacity.back.insert("s".into());
         capacity.check(0, &all, &BTreeSet::new());

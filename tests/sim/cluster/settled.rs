@@ -1,5 +1,4 @@
-//! What must hold in the end: once nothing goes wrong any more, everything is
-//! as it was wanted within a bounded time.
+//! Checks that the cluster converges to the desired state within a bounded time after faults stop.
 
 use super::Cluster;
 use super::admin::AUTOPILOT;
@@ -8,13 +7,13 @@ use skep_control::engine::View;
 use skep_control::model::*;
 use std::collections::BTreeSet;
 
-/// How long things may take to settle once faults stop, in ms: a board that
-/// fell often is held off for five minutes.
+/// Time allowed for convergence after faults stop, in ms. A node that failed repeatedly is held
+/// back for five minutes.
 const SETTLE_MS: u64 = 420_000;
 
 impl Cluster {
-    /// Faults stop; every service is set right; everything is to settle.
-    /// Returns how long that took, in ms.
+    /// Stops faults, repairs every service and waits for convergence. Returns the time taken, in
+    /// ms.
     pub(super) fn quiet_times(&mut self) -> u64 {
         let begin = self.now;
         self.calm_down();
@@ -32,7 +31,7 @@ impl Cluster {
         self.now - begin
     }
 
-    /// What each node knows of tasks, for who looks into a failure.
+    /// Formats each node's view of the tasks for a failure report.
     fn tasks_known(&self) -> String {
         let mut told = String::new();
         for (n, node) in self.nodes.iter().enumerate() {
@@ -44,8 +43,7 @@ impl Cluster {
         told
     }
 
-    /// Operators see to it that everything can run. Returns whether there was
-    /// anything to do.
+    /// Performs one operator action needed for convergence. Returns false if none is left.
     fn set_right(&mut self) -> bool {
         let Some(leader) = self.leader() else {
             return true;
@@ -79,8 +77,8 @@ impl Cluster {
         false
     }
 
-    /// Whether any node takes tasks, and a service that cannot run, or is not
-    /// updated any further unless somebody asks.
+    /// Returns whether any node accepts tasks, and a service that has a broken image or an
+    /// abandoned update.
     fn look_over(&self, leader: usize) -> (bool, Option<Service>) {
         let Some(engine) = &self.nodes[leader].engine else {
             return (true, None);
@@ -95,7 +93,7 @@ impl Cluster {
         (has_takers, odd)
     }
 
-    /// It takes itself for a member, and the others do not.
+    /// Returns whether node `n` considers itself a member although the leader does not.
     fn is_out(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         let leader = self.leader().and_then(|of| self.nodes[of].engine.as_ref());
@@ -108,7 +106,7 @@ impl Cluster {
         all.any(|(n, of)| id(n) == node.id && of.member.is_some())
     }
 
-    /// What is not as it shall be.
+    /// Describes the first deviation from the desired state, if there is one.
     pub(super) fn wrong(&self) -> Option<String> {
         let Some(leader) = self.leader() else {
             return Some("there is no leader".into());
@@ -154,7 +152,7 @@ impl Cluster {
         wrong.next().or_else(|| self.left_over(&view))
     }
 
-    /// Autopilot has more or fewer managers than it should have.
+    /// Describes a mismatch between the manager count and the autopilot target.
     fn wrong_managers(&self, view: &View<'_>) -> Option<String> {
         let label = view.cluster()?.spec.labels.get(AUTOPILOT)?;
         let wanted: usize = label.parse().ok()?;
@@ -177,7 +175,7 @@ impl Cluster {
         let running = self.nodes.iter().flat_map(|node| node.executor.running());
         let running = running.filter(|(_, of)| of.service == service.id).count();
         if service.spec.mode.is_global() {
-            // Nodes that pause keep theirs.
+            // Paused nodes keep their tasks.
             let rows = view.state().nodes();
             let rows = rows.filter(|node| node.spec.availability != Availability::Drain);
             let most = rows.count();
@@ -193,7 +191,7 @@ impl Cluster {
         (!is_done).then(|| format!("{name} is still updated: {status:?}"))
     }
 
-    /// Something runs, or is kept, that nobody wants.
+    /// Describes a container that belongs to no service or task, if there is one.
     fn left_over(&self, view: &View<'_>) -> Option<String> {
         let services: BTreeSet<&ServiceId> = view.state().services().map(|of| &of.id).collect();
         let known: BTreeSet<TaskId> = view.tasks().into_iter().map(|task| task.id).collect();

@@ -1,38 +1,37 @@
-//! What a world is like: how many boards, and what may go wrong there.
+//! The parameters of a simulation run: the number of nodes and the kinds of faults.
 
 use crate::chance::Chance;
 use skep_control::model::NodeRole;
 
-/// Drawn once from the seed.
+/// Parameters that are derived once from the seed.
 #[derive(Clone, Debug)]
 pub(super) struct Shape {
     pub(super) managers: usize,
-    /// Boards that are there from the beginning, managers first.
+    /// Number of initial members, managers first.
     pub(super) first: usize,
-    /// Boards that may join later.
+    /// Number of nodes that may join later.
     pub(super) spare: usize,
-    /// Strokes of fate in the troubled part.
+    /// Number of random actions in the fault phase.
     pub(super) troubles: u64,
-    /// Agents of a later version among them, by board.
+    /// Whether each node imitates a future version.
     pub(super) newer: Vec<bool>,
-    /// Boards stand still for seconds, or lag. There are no fenced services
-    /// then: a lease is worth nothing on a board whose time stands still.
+    /// Nodes may freeze or lag for seconds. This excludes fenced services, because a frozen node
+    /// cannot honor a lease.
     pub(super) has_stalls: bool,
-    /// Cards come back as they once were, or forget a bit.
+    /// Disks may be restored from old copies or suffer bit flips.
     pub(super) has_old_cards: bool,
-    /// All managers but one are lost now and then.
+    /// All managers but one may be lost.
     pub(super) has_disasters: bool,
-    /// Operators begin with that many managers for autopilot; 0: without it.
+    /// Initial autopilot target. Zero disables autopilot.
     pub(super) pilots: u64,
-    /// Managers' disks are locked from the beginning.
+    /// Autolock is enabled from the start.
     pub(super) locks: bool,
-    /// Managers begin their logs anew after so many entries, so that who is late
-    /// or was started anew gets the tables as a whole; 0: after Docker's 10,000,
-    /// which no world has.
+    /// Snapshot interval in log entries. A small value makes lagging or restarted managers receive
+    /// a snapshot. Zero keeps Docker's default of 10,000, which no run reaches.
     pub(super) snapshots: u64,
-    /// Longest way of a datagram, in ms: they overtake each other.
+    /// Maximum datagram delay, in ms. Random delays reorder datagrams.
     pub(super) spread_ms: u64,
-    /// Of datagrams, in percent.
+    /// Share of duplicated datagrams, in percent.
     pub(super) doubled: u64,
 }
 
@@ -62,7 +61,7 @@ impl Shape {
         }
     }
 
-    /// Without anything that is drawn but the ways of datagrams.
+    /// Returns fixed parameters with no faults except small datagram delays.
     pub(super) fn plain(managers: usize, workers: usize) -> Self {
         Self {
             managers,
@@ -85,7 +84,7 @@ impl Shape {
         self.first + self.spare
     }
 
-    /// What a board joins as at first.
+    /// Returns the initial role of node `n`.
     pub(super) fn role(&self, n: usize) -> NodeRole {
         if n < self.managers {
             NodeRole::Manager

@@ -1,9 +1,8 @@
-//! `swarm init --force-new-cluster`: all managers but one are gone, and
-//! operators go on with that one.
+//! Simulates `swarm init --force-new-cluster` after all managers but one are lost.
 //!
-//! What it knew stays. What the others knew besides may be gone; when they are
-//! back, in reach of it, they are workers of the one cluster that there is. How
-//! it is to be asked for is kept to: all other managers are off then.
+//! The survivor's state must be kept. Changes that only the other managers had may be lost. When
+//! those managers return, they must become workers of the new cluster. The simulation follows the
+//! documented precondition that all other managers are off during the command.
 
 use super::node::id;
 use super::operators::{About, Operators, Promise};
@@ -11,14 +10,14 @@ use super::{Cluster, Event};
 use skep_control::engine::{Input, Request, SwarmInit, View};
 use skep_control::model::NodeRole;
 
-/// Until the survivor has noticed that it is alone, in ms, and longer.
+/// Minimum wait for the survivor to notice that it is alone, in ms.
 const ALONE_MS: u64 = 3_000;
-/// How long the others may take to become workers once they are back, in ms;
-/// operators come to locked ones meanwhile.
+/// Time allowed for the returning managers to become workers, in ms. It includes unlocking them.
 const HEAL_MS: u64 = 60_000;
 
 impl Cluster {
-    /// A board is the last manager, if it can be.
+    /// Powers off all managers except `n`, forces a new cluster on it and brings the others back.
+    /// Does nothing if `n` is unsuitable.
     pub(super) fn lose_all_but(&mut self, n: usize) {
         let others = self.other_managers(n);
         if others.is_empty() || !self.is_fit(n) {
@@ -49,7 +48,7 @@ impl Cluster {
         self.network.loss = loss;
     }
 
-    /// It can be asked, and takes part.
+    /// Returns whether node `n` is a responsive manager.
     fn is_fit(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         let is_manager = self.view_of(n).is_some_and(|view| view.is_manager());
@@ -57,7 +56,7 @@ impl Cluster {
         is_manager && is_free && node.is_there() && node.member_role() == Some(NodeRole::Manager)
     }
 
-    /// Whoever may take itself for a manager.
+    /// Returns all other nodes that may consider themselves managers.
     fn other_managers(&self, n: usize) -> Vec<usize> {
         let others = (0..self.nodes.len()).filter(|other| *other != n);
         let managers = others.filter(|other| {
@@ -68,7 +67,7 @@ impl Cluster {
         managers.collect()
     }
 
-    /// It is off until somebody brings it back. Older cards are lost.
+    /// Powers off a node until `is_away` is cleared, and discards its old disk copy.
     fn put_away(&mut self, n: usize) {
         self.nodes[n].is_away = true;
         self.nodes[n].card = None;
@@ -109,12 +108,12 @@ impl Cluster {
 }
 
 impl<T: PartialEq + Clone> Promise<T> {
-    /// Of what came after `found` all may be lost, and nothing before.
+    /// Makes `found` the acknowledged value. Changes after it may be lost, but none before it.
     fn go_back_to(&mut self, found: T) {
         if self.kept == found {
             return;
         }
-        // Whether any of it is in the survivor's log nobody knows yet.
+        // Any of these values may still be in the survivor's log.
         let later = std::mem::take(&mut self.was).into_iter();
         let kept = std::mem::replace(&mut self.kept, found);
         let later = later.chain([kept]).map(|value| (0, value));
@@ -129,8 +128,8 @@ impl<T: PartialEq + Clone> Promise<T> {
 }
 
 impl Operators {
-    /// What a survivor's tables say is what counts, and what its log may hold
-    /// beyond them.
+    /// Resets the expectations to the survivor's state, allowing for entries in its log that are
+    /// not applied yet.
     fn go_back_to(&mut self, view: &View<'_>) {
         for (name, promise) in &mut self.services {
             let found = view.state().service_named(name);
@@ -145,7 +144,7 @@ impl Operators {
         }
     }
 
-    /// It leads: now that is known.
+    /// Fixes the expectations to the survivor's state once it is the leader.
     fn settle_as(&mut self, view: &View<'_>) {
         let is_open = |ticket: u64| self.open.contains_key(&ticket);
         for (name, promise) in &mut self.services {
@@ -163,7 +162,7 @@ impl Operators {
 }
 
 #[test]
-fn the_last_of_three_managers_goes_on_alone() {
+fn force_new_cluster_recovers_from_losing_two_of_three_managers() {
     use super::{Chance, Shape};
     let mut cluster = Cluster::shaped(Chance::new(1), Shape::plain(3, 1));
     let leader = cluster.leader().expect("it is calm");

@@ -1,9 +1,8 @@
-//! What lies sealed on a board's disk, as its agent keeps it: the key to the
-//! log, open or under the swarm's unlock key; and operators who bring that.
+//! Models how the agent stores the log's encryption key, either in plain text or encrypted with the
+//! swarm's unlock key, and the operators who unlock it.
 //!
-//! Invariant: a log is always read with the keys that lie beside it, whenever
-//! the power went. It does not know how anything is sealed: what is on disk is
-//! either open to all or to who has the key.
+//! Invariant: the keys on disk can always decrypt the log, whenever power is lost. The keys are not
+//! really encrypted here, only marked as locked or unlocked.
 
 use super::{Cluster, Event};
 use crate::chance::Chance;
@@ -11,14 +10,14 @@ use skep_control::engine::{Effects, Input, LogKey, LogKeys};
 use skep_control::model::Lock;
 use std::collections::VecDeque;
 
-/// Who waits for something asks again so often, in ms.
+/// Retry interval, in ms.
 const AGAIN_MS: u64 = 50;
-/// An operator comes to a locked board within so long, in ms; sometimes it
-/// takes a while.
+/// Maximum time until an operator unlocks a node, in ms. Occasionally `COME_LATE_MS` applies
+/// instead.
 const COME_MS: u64 = 3_000;
 const COME_LATE_MS: u64 = 30_000;
 
-/// What opens the log, and under what that lies.
+/// The log keys and the lock that protects them.
 #[derive(Clone, Debug)]
 struct Secrets {
     log: LogKeys,
@@ -36,9 +35,9 @@ impl Secrets {
 #[derive(Clone, Debug)]
 pub(super) struct Vault {
     disk: Secrets,
-    /// `None`: it is locked.
+    /// The keys in memory. `None` while the node is locked.
     open: Option<Secrets>,
-    /// What the engine wants, and what has not been done of it yet.
+    /// Lock changes that the engine requested and that are not applied yet.
     wanted: VecDeque<Lock>,
     rekeyed: Option<LogKey>,
 }
@@ -63,7 +62,7 @@ impl Vault {
         Some(self.open.as_ref()?.log.clone())
     }
 
-    /// What is still to be done, or is other than `wanted`.
+    /// Describes how the vault differs from `wanted` or what is still pending, if anything.
     pub(super) fn wrong(&self, wanted: &Lock) -> Option<String> {
         let Some(open) = &self.open else {
             return Some("is locked".into());
@@ -74,13 +73,14 @@ impl Vault {
         (!open.log.before.is_empty()).then(|| "keeps an older key".into())
     }
 
-    /// The agent ends, or its board: memory is gone.
+    /// Drops pending changes when the agent dies or the node loses power.
     pub(super) fn end(&mut self) {
         self.wanted.clear();
         self.rekeyed = None;
     }
 
-    /// The agent starts. One that went down while it left has nothing to lose.
+    /// Loads the keys at agent start. A locked node that crashed while leaving the swarm gets fresh
+    /// keys, because it has nothing to lose.
     pub(super) fn start(&mut self, is_member: bool, chance: &mut Chance) {
         if self.disk.lock.key.is_some() && !is_member {
             self.disk = Secrets::new(chance);
@@ -102,8 +102,8 @@ impl Vault {
         self.wanted.push_back(wanted);
     }
 
-    /// Does the next of what is wanted. Returns what the log is to be sealed
-    /// with, if that is another key.
+    /// Applies the next pending lock change. Returns the new log key if the log must be
+    /// re-encrypted.
     fn obey(&mut self, chance: &mut Chance) -> Option<LogKey> {
         let rekeyed = self.rekeyed.take();
         let open = self.open.as_mut()?;
@@ -133,7 +133,7 @@ impl Vault {
 }
 
 impl Cluster {
-    /// What the engine says of this node's secrets; its loop does not wait.
+    /// Queues the engine's key changes. They are applied asynchronously.
     pub(super) fn seal(&mut self, n: usize, effects: &mut Effects) {
         let (lock, rekeyed) = (effects.lock.take(), effects.rekeyed.take());
         if lock.is_none() && rekeyed.is_none() {
@@ -162,7 +162,7 @@ impl Cluster {
         }
         let next = node.vault.wanted.front();
         if next.is_some_and(|next| next.key.is_some()) && node.member.is_none() {
-            // Only a member's disk is locked: it is just becoming one.
+            // Only a member's disk is locked, so wait until the join completes.
             return self.seal_after(n, AGAIN_MS);
         }
         let other = node.vault.obey(&mut self.chance);
@@ -176,7 +176,7 @@ impl Cluster {
         }
     }
 
-    /// It started locked: an operator comes some time.
+    /// Schedules an operator to unlock a node that started locked.
     pub(super) fn call_an_operator(&mut self, n: usize) {
         let late = self.chance.percent(15);
         let after = self.chance.below(if late { COME_LATE_MS } else { COME_MS });

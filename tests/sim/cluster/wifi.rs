@@ -54,8 +54,8 @@ impl Cluster {
             .sum()
     }
 
-    /// Makes one write as the agent of `via` does: it asks the leader that it knows,
-    /// and retries for as long as the write was certainly not made.
+    /// Makes one write as the agent of `via` does: it sends the request to the leader that it
+    /// knows, and retries for as long as the write was certainly not made.
     fn write_via(&mut self, via: usize, request: &Request) {
         let began = self.now;
         loop {
