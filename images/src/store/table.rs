@@ -1,7 +1,6 @@
-//! The one small file that says which images there are: records by the digest
-//! that tags point to, tags, and the unpacked layers known to be durable.
-//! Written whole beside the old one and renamed over it, after everything it
-//! speaks of has reached the disk; so it is always true.
+//! The image table, `table.json`: image records by target digest, tags, and the unpacked layers
+//! known to be durable. It is written to a temporary file and renamed into place only after
+//! everything that it references is synced, so it is always consistent with the disk.
 
 use crate::{
     config::null_as_default,
@@ -19,13 +18,13 @@ use std::{
     path::Path,
 };
 
-/// Of the file's layout; an unknown one is put aside, not guessed at.
+/// Version of the file format. A table with an unknown version is set aside as damaged.
 const VERSION: u32 = 1;
 const FILE: &str = "table.json";
 const DRAFT: &str = "table.json.new";
-/// The table before the last change, for the day that the card forgets that.
+/// The table before the last change, used for recovery if the current one is lost.
 const BEFORE: &str = "table.json.old";
-/// One that could not be read, for people.
+/// An unreadable table, kept for manual inspection.
 const ASIDE: &str = "table.json.damaged";
 
 /// One image for one platform inside a record.
@@ -33,10 +32,10 @@ const ASIDE: &str = "table.json.damaged";
 pub(crate) struct Variant {
     /// Digest of the config: the image id.
     pub(crate) id: Digest,
-    /// Of layers that are here.
+    /// Digest of the manifest that lists the layers as they are stored locally.
     pub(crate) manifest: Digest,
-    /// The manifest that its names lead to, if that is another one: of some layers it
-    /// says, only what was in them came.
+    /// Digest of the published manifest, if it differs because some of its layers are stored only
+    /// uncompressed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) told: Option<Digest>,
     pub(crate) platform: Platform,
@@ -45,13 +44,13 @@ pub(crate) struct Variant {
 }
 
 impl Variant {
-    /// The manifest that everybody knows it by.
+    /// Returns the digest of the published manifest.
     pub(crate) fn told(&self) -> Digest {
         self.told.unwrap_or(self.manifest)
     }
 }
 
-/// What a tag can point to: a manifest, or an index with its whole variants.
+/// The target of a tag: a manifest, or an index together with its locally complete variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) target: Descriptor,
@@ -60,28 +59,28 @@ pub(crate) struct Record {
     pub(crate) blobs: BTreeSet<Digest>,
     /// Unix seconds.
     pub(crate) loaded_at: i64,
-    /// Removed by force while a container used it: kept for that container
-    /// and shown to no one.
+    /// Force-removed while a container used it. The image is kept for that container, but hidden
+    /// from listings and lookups.
     #[serde(default, deserialize_with = "null_as_default")]
     pub(crate) is_removed: bool,
-    /// Canonical repositories that it was pulled from by its digest: no tag
-    /// says where it came from.
+    /// Canonical repositories that the image was pulled from by digest, in which case no tag
+    /// records its origin.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) repositories: BTreeSet<String>,
-    /// A task needed it, and no person asked for it.
+    /// Fetched automatically for a task, not requested by a user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) came_by_itself: bool,
 }
 
 impl Record {
-    /// Whether it came for a task from the registry that the name says, to this node
-    /// or by way of another.
+    /// Returns true if the image was fetched for a task from the repository in `name`, directly or
+    /// through another node.
     pub(crate) fn is_cached_of(&self, name: &crate::Reference) -> bool {
         self.came_by_itself && self.repositories.contains(&name.repository())
     }
 }
 
-/// Where a canonical name leads.
+/// A tag's target and the time it was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tagged {
     pub(crate) target: Digest,
@@ -95,14 +94,14 @@ pub(crate) struct Table {
     pub(crate) records: BTreeMap<Digest, Record>,
     /// By canonical `domain/path:tag`.
     pub(crate) tags: BTreeMap<String, Tagged>,
-    /// Chain id of each unpacked layer → bytes of its files.
+    /// Maps the chain ID of each unpacked layer to the size of its files in bytes.
     pub(crate) layers: BTreeMap<Digest, u64>,
-    /// Layers of a bundle that was cut off: kept so that the next try need not
-    /// bring them again, until a bundle comes whole or is refused.
+    /// Layers received by an interrupted transfer. They are kept for a retry until the transfer
+    /// completes or is rejected.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) arrived: BTreeSet<Digest>,
-    /// Of `layers`, those of images that are still coming: in here already so that the
-    /// packed ones can go, and of no use if the rest does not come.
+    /// The subset of `layers` whose images are still incomplete. They are recorded early so that
+    /// their blob files can be deleted, and are removed if the image is never completed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) early: BTreeSet<Digest>,
     #[serde(default)]
@@ -110,10 +109,10 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Reads the table of a store; a new store has an empty one.
+    /// Reads a store's table. A new store has an empty one.
     pub(crate) fn read(folder: &Path) -> Result<Self> {
         let path = folder.join(FILE);
-        // A check of the file system takes away what it cannot mend.
+        // fsck deletes files that it cannot repair.
         if !path.exists() && folder.join(BEFORE).exists() {
             let message = format!("image table {} is gone", path.display());
             return Err(Error::internal(message));
@@ -121,8 +120,8 @@ impl Table {
         Self::parse(&path)
     }
 
-    /// The table before the one that cannot be read, which is kept beside it;
-    /// an empty one where there is none.
+    /// Sets the unreadable table aside and returns the previous copy, or an empty table if there is
+    /// no usable copy.
     pub(crate) fn before(folder: &Path) -> Self {
         put_by(folder, ASIDE);
         Self::parse(&folder.join(BEFORE)).unwrap_or_default()
@@ -148,7 +147,7 @@ impl Table {
         Ok(table)
     }
 
-    /// Makes this table the one that a next start reads.
+    /// Writes the table atomically and syncs it to disk.
     pub(crate) fn write(&mut self, folder: &Path) -> Result<()> {
         self.version = VERSION;
         let variants = self.records.values().flat_map(|record| &record.variants);
@@ -167,7 +166,7 @@ impl Table {
             .map_err(within)
     }
 
-    /// All blobs that some record needs.
+    /// Returns all blobs that a record references.
     pub(crate) fn blobs(&self) -> BTreeSet<Digest> {
         self.records
             .values()
@@ -175,14 +174,15 @@ impl Table {
             .collect()
     }
 
-    /// All blobs that are to stay, though nobody may have looked into some.
+    /// Returns all blobs to keep, including those in `arrived`, whose content may not have been
+    /// checked yet.
     pub(crate) fn kept(&self) -> BTreeSet<Digest> {
         let mut kept = self.blobs();
         kept.extend(&self.arrived);
         kept
     }
 
-    /// All layers that some record would need unpacked.
+    /// Returns the chain IDs of all layers that a record references.
     pub(crate) fn chains(&self) -> BTreeSet<Digest> {
         let variants = self.records.values().flat_map(|record| &record.variants);
         variants
@@ -190,7 +190,7 @@ impl Table {
             .collect()
     }
 
-    /// Canonical names that lead to a record.
+    /// Returns the canonical tags that point to `target`.
     pub(crate) fn names_of<'a>(&'a self, target: &'a Digest) -> impl Iterator<Item = &'a String> {
         self.tags
             .iter()
@@ -198,7 +198,7 @@ impl Table {
             .map(|(name, _)| name)
     }
 
-    /// Points a name at a record; gives where it pointed before, if elsewhere.
+    /// Points a tag at a record. Returns its previous target, if different.
     pub(crate) fn tag(&mut self, name: String, target: Digest, at: i64) -> Option<Digest> {
         if let Some(record) = self.records.get_mut(&target) {
             record.is_removed = false;
@@ -214,8 +214,7 @@ impl Table {
     }
 }
 
-/// Gives the table of now one more name, which it keeps when another takes its
-/// place. Without it everything goes on.
+/// Hard-links the current table as `name`, so that it survives being replaced. Errors are ignored.
 fn put_by(folder: &Path, name: &str) {
     let _ = fs::remove_file(folder.join(name));
     let _ = fs::hard_link(folder.join(FILE), folder.join(name));

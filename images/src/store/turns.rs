@@ -1,5 +1,4 @@
-//! One at a time for each digest: who comes later waits, and then finds the
-//! work done.
+//! Per-digest locks. A second caller waits for the first and then finds the work already done.
 
 use super::lock;
 use crate::digest::Digest;
@@ -14,14 +13,14 @@ pub(crate) struct Turns {
     done: Condvar,
 }
 
-/// Nobody else works on it until this is dropped.
+/// A guard that holds the lock on one digest until dropped.
 pub(crate) struct Turn<'a> {
     turns: &'a Turns,
     digest: Digest,
 }
 
 impl Turns {
-    /// Waits until no one else is at it.
+    /// Blocks until the lock on `digest` is acquired.
     pub(crate) fn take(&self, digest: Digest) -> Turn<'_> {
         let mut busy = lock(&self.busy);
         while !busy.insert(digest) {
@@ -33,7 +32,7 @@ impl Turns {
         }
     }
 
-    /// The same, unless somebody is.
+    /// Acquires the lock on `digest`, or returns `None` if it is held.
     pub(crate) fn try_take(&self, digest: Digest) -> Option<Turn<'_>> {
         let is_free = lock(&self.busy).insert(digest);
         is_free.then(|| Turn {

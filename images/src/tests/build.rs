@@ -1,4 +1,4 @@
-//! Archives made by hand, so that they can be wrong in any one way.
+//! Builders for test archives, including archives with one specific defect.
 
 use crate::{
     Digest, Platform, Store,
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, fs, io::Write, path::Path};
 use tar::{EntryType, Header};
 
-/// A tar under construction. Names are taken as they are.
+/// A tar builder that does not validate names.
 #[derive(Clone, Default)]
 pub(super) struct Tar(pub(super) Vec<u8>);
 
@@ -39,7 +39,7 @@ impl Tar {
         header
     }
 
-    /// A member as it is; the body is padded.
+    /// Appends an entry with the given header unchanged, and pads the body.
     pub(super) fn raw(mut self, header: &Header, body: &[u8]) -> Self {
         self.0.extend_from_slice(header.as_bytes());
         self.0.extend_from_slice(body);
@@ -110,7 +110,7 @@ impl Tar {
         self.raw(&header, b"")
     }
 
-    /// PAX records for the next member.
+    /// Appends PAX records for the next entry.
     pub(super) fn pax(self, records: &[(&str, &[u8])]) -> Self {
         let mut body = Vec::new();
         for (key, value) in records {
@@ -131,14 +131,14 @@ impl Tar {
     }
 }
 
-/// Blobs and index entries on their way into an archive.
+/// A builder for an OCI layout.
 #[derive(Clone, Default)]
 pub(super) struct Layout {
     pub(super) blobs: BTreeMap<String, Vec<u8>>,
     pub(super) index: Vec<Value>,
 }
 
-/// A descriptor's JSON.
+/// Returns a JSON descriptor for `bytes`.
 pub(super) fn link(bytes: &[u8]) -> Value {
     json!({"digest": Digest::of(bytes).to_string(), "size": bytes.len()})
 }
@@ -149,8 +149,8 @@ impl Layout {
         link(bytes)
     }
 
-    /// Stores an image's blobs; gives its manifest's descriptor. Layers are
-    /// (as stored, uncompressed).
+    /// Adds an image's blobs and returns its manifest's descriptor. Each layer is a pair of stored
+    /// and uncompressed bytes.
     pub(super) fn image(&mut self, platform: &str, layers: &[(Vec<u8>, Vec<u8>)]) -> Value {
         let config = config(
             platform,
@@ -158,7 +158,7 @@ impl Layout {
         );
         let config = self.blob(&config);
         let layers: Vec<Value> = layers.iter().map(|(stored, _)| self.blob(stored)).collect();
-        // No media types at all, as umoci writes.
+        // Omit all media types, as umoci does.
         let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
         let mut descriptor = self.blob(manifest.to_string().as_bytes());
         let platform: Platform = platform.parse().unwrap();
@@ -211,7 +211,7 @@ pub(super) fn config(platform: &str, diff_ids: Vec<Digest>) -> Vec<u8> {
     serde_json::to_vec(&config).unwrap()
 }
 
-/// Layers stored as they are.
+/// Returns layer pairs for layers that are stored uncompressed.
 pub(super) fn plain(layers: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
     layers
         .iter()
@@ -219,7 +219,7 @@ pub(super) fn plain(layers: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-/// A one-image layout for this machine.
+/// Returns a layout with one image for the host platform.
 pub(super) fn layout(name: &str, layers: &[Vec<u8>]) -> Layout {
     let mut layout = Layout::default();
     let image = layout.image(&Platform::host().to_string(), &plain(layers));
@@ -245,7 +245,7 @@ pub(super) fn zstd(bytes: &[u8]) -> Vec<u8> {
     ruzstd::encoding::compress_to_vec(bytes, ruzstd::encoding::CompressionLevel::Fastest)
 }
 
-/// Limits that a test's archives can reach.
+/// Returns limits low enough for test archives to reach.
 pub(super) fn small() -> Limits {
     Limits {
         layer_entries_max: 2_000,
@@ -257,7 +257,7 @@ pub(super) fn small() -> Limits {
     }
 }
 
-/// Every path below a folder, sorted.
+/// Lists all paths under a directory, sorted.
 pub(super) fn paths(folder: &Path) -> Vec<String> {
     fn walk(folder: &Path, base: &Path, all: &mut Vec<String>) {
         let Ok(entries) = fs::read_dir(folder) else {

@@ -1,5 +1,5 @@
-//! Bundles made of archives, and what becomes of them in a store: honest, cut
-//! off, and wrong in any one way.
+//! Tests of creating bundles from archives and loading them into a store, including interrupted and
+//! invalid bundles.
 
 use super::build::*;
 use crate::{
@@ -43,7 +43,7 @@ impl Bench {
         path
     }
 
-    /// An archive whose images are asked for by name.
+    /// Writes an archive to a file and opens it as an image source.
     fn source(&self, archive: &[u8]) -> Box<dyn Source> {
         let name = format!("{}.tar", Digest::of(archive).short());
         Box::new(Archive::open(&self.write(&name, archive)).unwrap())
@@ -53,7 +53,7 @@ impl Bench {
         Bundle::open(&self.write("some.skep", bundle), keys)
     }
 
-    /// What `web:1` is by now, for who had the bundle `base`.
+    /// Creates a bundle of `web:1` from `sources`, based on the bundle `base`.
     fn after(&self, base: &[u8], sources: &[Box<dyn Source>]) -> Vec<u8> {
         let base = Bundle::open(&self.write("base.skep", base), &[]).unwrap();
         let images = names(&["web:1"]);
@@ -90,8 +90,8 @@ fn receive(store: &Store, from: impl Read, keys: &[PublicKey]) -> crate::Result<
     store.receive(from, keys, &mut |_, _, _| Err(nobody()), &mut |_, _| {})
 }
 
-/// Has a layer come from another store, as from another node, which is not believed
-/// about its size.
+/// Copies a layer from another store as if from another node. Uses that store's size only if `size`
+/// is `None`.
 fn bring(from: &Store, to: &Store, layer: Digest, size: Option<u64>) -> crate::Result<()> {
     let offer = from.offer(&layer);
     let offer = offer.ok_or_else(|| Error::not_found("nobody has it"))?;
@@ -119,7 +119,7 @@ fn layer(name: &str, bytes: usize) -> Vec<u8> {
     Tar::new().file(name, vec![b'x'; bytes]).done()
 }
 
-/// Two images on one layer.
+/// Returns an archive of two images that share a layer.
 fn two() -> Vec<u8> {
     let mut layout = layout("web:1", &[hello(), layer("web", 10_000)]);
     let other = layout.image(
@@ -131,7 +131,7 @@ fn two() -> Vec<u8> {
 }
 
 #[test]
-fn a_bundle_brings_its_images_and_each_layer_once() {
+fn a_bundle_contains_its_images_and_each_layer_once() {
     let bench = Bench::new();
     let (images, sources) = (names(&["web:1", "db:1"]), [bench.source(&two())]);
     let bytes = made(&recipe(&images, &sources));
@@ -155,22 +155,22 @@ fn a_bundle_brings_its_images_and_each_layer_once() {
     let web = store.resolve("web:1", None).unwrap();
     assert_eq!(web.id, listed[0].id);
     assert!(store.layers(&web.id).unwrap()[1].join("web").exists());
-    // What the node has need not be sent, and images are whole all the same.
+    // Layers that the node already has can be omitted.
     assert!(store.missing(&bundle.layers()).is_empty());
     let all = bundle.layers().into_iter().collect();
     let (rest, size) = bundle.without(&all, &BTreeMap::new());
     assert!(size < 20_000);
     assert_eq!(receive(&store, rest, &[]).unwrap().new_bytes, 0);
-    // Elsewhere they are missed.
+    // A store without those layers rejects the same stream.
     let (rest, _) = bundle.without(&all, &BTreeMap::new());
     let refused = receive(&bench.store("b"), rest, &[]).unwrap_err();
     assert!(refused.message.contains("lacks layer"), "{refused}");
-    // Other tools and an ordinary load find the images, too.
+    // A bundle is also a valid archive for `load` and other tools.
     assert_eq!(load(&bench.store("c"), &bytes).unwrap().len(), 2);
 }
 
 #[test]
-fn platforms_come_together_and_are_chosen() {
+fn merges_platforms_from_several_sources_and_filters_them() {
     let bench = Bench::new();
     let of = |platform: &str, content: &str| {
         let mut layout = Layout::default();
@@ -207,7 +207,7 @@ fn platforms_come_together_and_are_chosen() {
 }
 
 #[test]
-fn a_later_bundle_leaves_out_what_an_earlier_one_brought() {
+fn an_incremental_bundle_omits_the_layers_of_its_base() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let sources = [bench.source(&layout("web:1", &[hello(), layer("v1", 50_000)]).tar())];
@@ -234,7 +234,7 @@ fn a_later_bundle_leaves_out_what_an_earlier_one_brought() {
         "{refused}"
     );
     receive(&store, old.as_slice(), &[]).unwrap();
-    // On a full card an image that nobody uses goes, and not what this one needs.
+    // On a full disk, evicting the unused image must not remove layers that the bundle needs.
     let unused = store.resolve("web:1", None).unwrap().target.digest;
     store.came_by_itself(&unused).unwrap();
     store.keep_below(0, Box::new(InUse::default), Box::new(|_| false));
@@ -244,7 +244,7 @@ fn a_later_bundle_leaves_out_what_an_earlier_one_brought() {
 }
 
 #[test]
-fn a_bundle_says_which_images_nobody_had_brought() {
+fn receive_reports_images_that_no_user_had_loaded_before() {
     let bench = Bench::new();
     let store = bench.store("a");
     let own = layout("db:1", &[hello(), layer("db", 20_000)]);
@@ -254,13 +254,13 @@ fn a_bundle_says_which_images_nobody_had_brought() {
     let web = |store: &Store| store.resolve("web:1", None).unwrap().target.digest;
     let new = receive(&store, bundle.as_slice(), &[]).unwrap().new_images;
     assert_eq!(new, [web(&store)]);
-    // Also when it comes again after that one was let go.
+    // An image that has been made evictable counts as new again.
     store.came_by_itself(&new[0]).unwrap();
     let new = receive(&store, bundle.as_slice(), &[]).unwrap().new_images;
     assert_eq!(new, [web(&store)]);
 }
 
-/// Files that have nothing in common.
+/// Returns a tar of pseudo-random files that share no content.
 fn noise(files: std::ops::Range<u32>) -> Tar {
     files.fold(Tar::new(), |tar, number| {
         let block =
@@ -271,11 +271,11 @@ fn noise(files: std::ops::Range<u32>) -> Tar {
 }
 
 #[test]
-fn a_layer_that_changed_a_little_is_told_by_what_is_new() {
+fn a_slightly_changed_layer_is_sent_as_a_delta() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let old = noise(0..100).done();
-    // Something before, something between, something gone.
+    // Add a file at the start, add one in the middle, and remove one.
     let mut new = Tar::new().file("line", "one line more");
     for part in [noise(0..40), Tar::new().file("new", "x"), noise(41..100)] {
         new.0.extend(part.0);
@@ -303,11 +303,11 @@ fn a_layer_that_changed_a_little_is_told_by_what_is_new() {
     let image = store.resolve("web:1", None).unwrap();
     let layer = &store.layers(&image.id).unwrap()[0];
     assert!(layer.join("new").exists() && !layer.join("file40").exists());
-    // It has it now, whole.
+    // The store now has the complete new layer.
     assert!(store.missing(&[Digest::of(&new)]).is_empty());
     receive(&store, second.as_slice(), &[]).unwrap();
 
-    // A difference that makes something else is refused.
+    // A delta whose output has the wrong digest is rejected.
     let bad = with_differences(&second, |new| swapped(&new, b"line more", b"line less"));
     let other = bench.store("b");
     receive(&other, first.as_slice(), &[]).unwrap();
@@ -317,7 +317,7 @@ fn a_layer_that_changed_a_little_is_told_by_what_is_new() {
         "{refused}"
     );
     assert_eq!(other.missing(&[Digest::of(&new)]).len(), 1);
-    // One that a stick has spoilt is found without a node.
+    // A delta corrupted on a USB stick is detected without a node.
     let mut spoilt = second;
     let last = spoilt.iter().rposition(|byte| *byte != 0).unwrap();
     spoilt[last - 100] ^= 1;
@@ -330,7 +330,7 @@ fn a_layer_that_changed_a_little_is_told_by_what_is_new() {
     );
 }
 
-/// A bundle in whose differences something else is packed.
+/// Returns the bundle with `change` applied to each decompressed delta.
 fn with_differences(bundle: &[u8], change: impl Fn(Vec<u8>) -> Vec<u8>) -> Vec<u8> {
     let mut other = Tar::new();
     for entry in tar::Archive::new(bundle).entries().unwrap() {
@@ -345,7 +345,8 @@ fn with_differences(bundle: &[u8], change: impl Fn(Vec<u8>) -> Vec<u8>) -> Vec<u
     other.done()
 }
 
-/// An archive of `web:1` as a registry has it, one line of which is `version`.
+/// Returns an archive of `web:1` with compressed layers, as a registry has them. One file contains
+/// `version`.
 fn compressed(platform: &str, pack: fn(&[u8]) -> Vec<u8>, version: &str) -> Vec<u8> {
     let mut changed = Tar::new().file("version", version);
     changed.0.extend(noise(0..100).0);
@@ -357,8 +358,8 @@ fn compressed(platform: &str, pack: fn(&[u8]) -> Vec<u8>, version: &str) -> Vec<
 }
 
 #[test]
-fn compressed_layers_are_told_by_what_is_new_and_images_keep_their_digests() {
-    // Another platform's layers become no folders.
+fn compressed_layers_are_sent_as_deltas_and_images_keep_their_digests() {
+    // Include a second platform, whose layers are not unpacked.
     let host = Platform::host().to_string();
     let sources = |bench: &Bench, pack, version| {
         [host.as_str(), "linux/s390x"]
@@ -382,7 +383,7 @@ fn compressed_layers_are_told_by_what_is_new_and_images_keep_their_digests() {
                 .verify(&mut |_| {})
                 .unwrap();
             receive(&store, bundle.as_slice(), &[]).unwrap();
-            // Another time nothing of it would be sent.
+            // A repeated deployment would send none of these layers.
             let kept = bench.open(bundle, &[]).unwrap().kept_as();
             let kept: Vec<Digest> = kept.into_values().collect();
             assert_eq!((kept.len(), store.missing(&kept).len()), (2, 0));
@@ -400,7 +401,7 @@ fn compressed_layers_are_told_by_what_is_new_and_images_keep_their_digests() {
 }
 
 #[test]
-fn a_compressed_base_comes_from_elsewhere_as_it_is_there() {
+fn a_base_layer_is_fetched_from_a_peer_compressed_or_uncompressed() {
     let bench = Bench::new();
     let host = Platform::host().to_string();
     let source = |version| bench.source(&compressed(&host, gzip, version));
@@ -408,7 +409,7 @@ fn a_compressed_base_comes_from_elsewhere_as_it_is_there() {
     let second = bench.after(&first, &[source("2")]);
     let third = bench.after(&second, &[source("3"), source("2")]);
     let there = bench.store("there");
-    // It has the first packed, and of the second only the content.
+    // The peer has the first layer compressed, and the second only uncompressed.
     for (base, next, version) in [(&first, &second, "2"), (&second, &third, "3")] {
         receive(&there, base.as_slice(), &[]).unwrap();
         let here = bench.store(version);
@@ -420,7 +421,7 @@ fn a_compressed_base_comes_from_elsewhere_as_it_is_there() {
 }
 
 #[test]
-fn what_a_later_bundle_builds_on_comes_from_elsewhere() {
+fn missing_base_layers_are_fetched_from_a_peer() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let (old, new) = (noise(0..100), noise(0..100).file("new", "x"));
@@ -447,12 +448,12 @@ fn what_a_later_bundle_builds_on_comes_from_elsewhere() {
     deploy().unwrap();
     let image = here.resolve("web:1", None).unwrap();
     assert!(here.layers(&image.id).unwrap()[1].join("new").exists());
-    // The old layer was of use only to make the new one.
+    // The old layer was needed only to rebuild the new one.
     assert_eq!(here.missing(&[Digest::of(&old)]).len(), 1);
 }
 
 #[test]
-fn what_came_stays_while_nobody_has_what_it_builds_on() {
+fn received_layers_are_kept_when_a_base_layer_is_unavailable() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let (old, new) = (noise(0..100), noise(0..100).file("new", "x"));
@@ -469,7 +470,7 @@ fn what_came_stays_while_nobody_has_what_it_builds_on() {
 }
 
 #[test]
-fn a_third_bundle_is_as_small_as_the_second_while_its_images_are_at_hand() {
+fn a_third_bundle_is_also_small_if_a_source_has_the_previous_image() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let source = |version: &str| {
@@ -478,7 +479,7 @@ fn a_third_bundle_is_as_small_as_the_second_while_its_images_are_at_hand() {
     };
     let first = made(&recipe(&images, &[source("1")]));
     let second = bench.after(&first, &[source("2")]);
-    // Of two sources the first one's image is meant.
+    // The first source's image takes precedence.
     let third = bench.after(&second, &[source("3"), source("2")]);
     for small in [&second, &third] {
         assert!(small.len() < first.len() / 5, "{} bytes", small.len());
@@ -493,7 +494,7 @@ fn a_third_bundle_is_as_small_as_the_second_while_its_images_are_at_hand() {
 }
 
 #[test]
-fn compressed_layers_stored_uncompressed_are_told_by_what_is_new_too() {
+fn layers_converted_to_uncompressed_are_also_sent_as_deltas() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let archive = |version: &str| compressed(&Platform::host().to_string(), gzip, version);
@@ -502,7 +503,7 @@ fn compressed_layers_stored_uncompressed_are_told_by_what_is_new_too() {
     let mut first = recipe(&images, &old);
     first.is_uncompressed = true;
     let first = made(&first);
-    // What builds on such a bundle is made the same way.
+    // Bundles based on it inherit the setting.
     let second = bench.after(&first, &new);
     let third = bench.after(&second, &new);
     assert!(second.len() < first.len() / 5, "{} bytes", second.len());
@@ -515,7 +516,7 @@ fn compressed_layers_stored_uncompressed_are_told_by_what_is_new_too() {
         (image.id, image.target.digest)
     });
     assert_eq!(came[1], came[2], "a service would be updated to the same");
-    // It is the image that it was, and under its own digest if that is asked for.
+    // The image ID is unchanged, and an image pinned by digest keeps its compressed layers.
     let other = bench.store("b");
     load(&other, &new_archive).unwrap();
     let image = other.resolve("web:1", None).unwrap();
@@ -528,7 +529,7 @@ fn compressed_layers_stored_uncompressed_are_told_by_what_is_new_too() {
 }
 
 #[test]
-fn what_came_before_a_cut_is_not_asked_for_again() {
+fn layers_received_before_an_interruption_are_not_sent_again() {
     let bench = Bench::new();
     let images = names(&["web:1", "db:1"]);
     let sources = [bench.source(&two())];
@@ -536,13 +537,13 @@ fn what_came_before_a_cut_is_not_asked_for_again() {
     let bundle = bench.open(&bytes, &[]).unwrap();
     {
         let store = bench.store("a");
-        // The last layer does not come whole.
+        // Truncate the last layer.
         let cut = &bytes[..bytes.len() - 5_000];
         assert!(receive(&store, cut, &[]).is_err());
         assert_eq!(store.count(), 0);
         assert_eq!(store.missing(&bundle.layers()).len(), 1);
     }
-    // Nor after a power cut.
+    // The received layers also survive a restart.
     let store = bench.store("a");
     let missing = store.missing(&bundle.layers());
     assert_eq!(missing.len(), 1);
@@ -553,7 +554,7 @@ fn what_came_before_a_cut_is_not_asked_for_again() {
         .collect();
     let received = receive(&store, bundle.without(&held, &BTreeMap::new()).0, &[]).unwrap();
     assert_eq!((received.images.len(), store.count()), (2, 2));
-    // Who gives up gets the space back.
+    // Pruning frees the space of an abandoned transfer.
     store.prune(true, &[], &|_| false).unwrap();
     assert!(receive(&store, &bytes[..bytes.len() - 5_000], &[]).is_err());
     store.prune(true, &[], &|_| false).unwrap();
@@ -561,7 +562,7 @@ fn what_came_before_a_cut_is_not_asked_for_again() {
 }
 
 #[test]
-fn a_layer_that_was_cut_goes_on_where_it_was() {
+fn an_interrupted_layer_resumes_at_its_last_offset() {
     let bench = Bench::new();
     let images = names(&["web:1"]);
     let big = noise(0..100).done();
@@ -583,11 +584,11 @@ fn a_layer_that_was_cut_goes_on_where_it_was() {
         bytes
     };
     assert!(rest(begun).len() < 120_000);
-    // It is for the way only.
+    // A partial layer is valid only in a stream, not in a file.
     let other = bench.write("rest.skep", &rest(begun));
     let refused = Bundle::open(&other, &[]).err().unwrap();
     assert!(refused.message.contains("whole layers only"), "{refused}");
-    // Another cut, and then a byte that the card forgot: only this layer is lost.
+    // Interrupt again, then corrupt one stored byte. Only this layer is lost.
     assert!(receive(&store, &rest(begun)[..60_000], &[]).is_err());
     let more = store.begun(&digest);
     assert!(more > begun, "{more} bytes after {begun}");
@@ -601,7 +602,7 @@ fn a_layer_that_was_cut_goes_on_where_it_was() {
     assert!(refused.message.contains("send it again"), "{refused}");
     assert_eq!(store.begun(&digest), 0);
     assert_eq!(store.missing(&bundle.layers()), [digest]);
-    // What is not there any more is no beginning either.
+    // Resuming also fails if the partial file is gone.
     assert!(receive(&store, rest(more).as_slice(), &[]).is_err());
     fs::write(&path, kept).unwrap();
     let received = receive(&store, rest(more).as_slice(), &[]).unwrap();
@@ -609,8 +610,8 @@ fn a_layer_that_was_cut_goes_on_where_it_was() {
     assert_eq!((received.images.len(), store.begun(&digest)), (1, 0));
 }
 
-/// A connection that was lost: says when nothing comes any more, and ends when
-/// the other side is gone.
+/// Simulates a stalled connection. It signals when it is read, then blocks and fails once the test
+/// drops the other channel's sender.
 struct Silence(Sender<()>, Receiver<()>);
 
 impl Read for Silence {
@@ -622,7 +623,7 @@ impl Read for Silence {
 }
 
 #[test]
-fn a_slow_client_holds_up_no_pull_and_what_it_left_goes_with_the_next_bundle() {
+fn a_stalled_upload_does_not_block_a_pull_and_is_cleaned_up_later() {
     let bench = Bench::new();
     let (images, big) = (names(&["web:1"]), noise(0..100).done());
     let sources = [bench.source(&layout("web:1", &[hello(), big.clone()]).tar())];
@@ -650,7 +651,7 @@ fn a_slow_client_holds_up_no_pull_and_what_it_left_goes_with_the_next_bundle() {
 }
 
 #[test]
-fn the_next_try_goes_on_though_the_end_of_the_last_one_was_not_noticed() {
+fn a_retry_resumes_while_the_previous_attempt_is_still_stalled() {
     let bench = Bench::new();
     let (images, big) = (names(&["web:1"]), noise(0..100).done());
     let sources = [bench.source(&layout("web:1", &[hello(), big.clone()]).tar())];
@@ -672,7 +673,7 @@ fn the_next_try_goes_on_though_the_end_of_the_last_one_was_not_noticed() {
     });
 }
 
-/// The first bytes that equal `old` become `new`.
+/// Replaces the first occurrence of `old` with `new`.
 fn swapped(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     assert_eq!(old.len(), new.len());
     let at = bytes
@@ -684,7 +685,7 @@ fn swapped(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Every way to be wrong, and what is to be said of it.
+/// Returns invalid bundles, each with part of the expected error message.
 fn wrong(bench: &Bench, signed: &[u8], unsigned: &[u8]) -> Vec<(Vec<u8>, &'static str)> {
     let stranger = Tar::new().file(&format!("blobs/sha256/{}", Digest::of(b"x").hex()), "x");
     let end = signed.len() - 1024;
@@ -713,7 +714,7 @@ fn wrong(bench: &Bench, signed: &[u8], unsigned: &[u8]) -> Vec<(Vec<u8>, &'stati
         (stuffed, "nothing before it in the bundle speaks of it"),
         (twice, "has it twice"),
         (stranger.done(), "does not begin with an index.json"),
-        // An image's archive, which is for `load`.
+        // An image archive, which is meant for `load`.
         (
             Tar::new().file("manifest.json", "[]").done(),
             "not a bundle",
@@ -726,7 +727,7 @@ fn wrong(bench: &Bench, signed: &[u8], unsigned: &[u8]) -> Vec<(Vec<u8>, &'stati
 }
 
 #[test]
-fn what_is_wrong_is_refused_by_name_and_leaves_nothing() {
+fn rejects_invalid_bundles_with_specific_errors_and_leaves_no_files() {
     let bench = Bench::new();
     let images = names(&["web:1", "db:1"]);
     let sources = [bench.source(&two())];
@@ -751,10 +752,10 @@ fn what_is_wrong_is_refused_by_name_and_leaves_nothing() {
             assert!(refused.message.contains(says), "{refused}: not {says:?}");
         };
         said(receive(&store, bytes.as_slice(), &keys).err());
-        // What was cut off may be kept, until somebody wants the space.
+        // Data from a truncated bundle may be kept until a prune.
         store.prune(true, &[], &|_| false).unwrap();
         assert_eq!(there(&data), before, "after {says:?}");
-        // Who has the file is told the same.
+        // Opening the bundle as a file gives the same error.
         let opened = bench.open(&bytes, &keys);
         said(opened.and_then(|bundle| bundle.verify(&mut |_| {})).err());
     }
@@ -765,13 +766,13 @@ fn what_is_wrong_is_refused_by_name_and_leaves_nothing() {
 }
 
 #[test]
-fn signatures_are_minisigns() {
+fn keys_and_signatures_match_minisign() {
     let key = SecretKey::parse(SECRET, &mut || panic!("it has no password")).unwrap();
     assert_eq!(key.public().to_string(), PUBLIC);
     assert_eq!(key.public().id(), "A238E209B137FED5");
     let file = format!("untrusted comment: minisign public key\n{PUBLIC}\n");
     assert_eq!(file.parse::<PublicKey>().unwrap(), key.public());
-    // Ed25519 has one signature for one key and text: minisign's own of "hello".
+    // Ed25519 is deterministic, so this must equal minisign's own signature of "hello".
     let theirs = "RUTV/jexCeI4opyOXumjwsXbif7qZhxXt5zcre4mu6zLnzQYJj2o+KlspAOdAIviioDq9Y6LV51t915N9gtuw18urTdrQkPA7AQ=\n\
         trusted comment: a comment\n\
         Cmt1EYxfn/ht/eakDg1AXFB0JBu2wTYY4EKox+hLHyuJPrmiyhSdNi+S2vhsE/0mDPzFtAs3AZuiqI8dcaxnCA==\n";
@@ -783,8 +784,8 @@ fn signatures_are_minisigns() {
 }
 
 #[test]
-fn a_key_with_a_password_opens_with_that() {
-    // Made by `minisign -G`, where it had little memory.
+fn an_encrypted_key_opens_only_with_its_password() {
+    // Made by `minisign -G` with a low memory limit.
     let locked = "RWRTY0IyljJumj+ZpXqWGTp/t6S5cCz271NfppLmUyqM2AVQenUAAAgAAAAAAAAAAAEAAAAAtDTxb8WLMr7/DalgBaJJAe7pjfvahNcOpZqM0BS2FZWdFM3jzzFBRyRBeKEyL6E1bN/QVys1tkLG3kt0qhsNOrOdqiRwcFkIddGWPmH27M4kSp0AIfeRaY9E0lJt5Xj/GARje66rm4s=";
     let open = |text: &str, password: &str| {
         let key = SecretKey::parse(text, &mut || Ok(password.to_owned()));
@@ -801,7 +802,7 @@ fn a_key_with_a_password_opens_with_that() {
 }
 
 #[test]
-fn a_stream_that_fails_is_the_reason() {
+fn reports_the_read_error_of_a_failing_stream() {
     struct Broken;
     impl Read for Broken {
         fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {

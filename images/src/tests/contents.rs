@@ -1,4 +1,4 @@
-//! Compressed layers of which only what was packed in them comes.
+//! Tests of compressed layers that are transferred as their uncompressed content.
 
 use super::{
     build::{Layout, Tar, gzip, layout, load},
@@ -12,8 +12,7 @@ use crate::{
 };
 use std::{fs, io::Read};
 
-/// An archive of `web:VERSION`, and the digests of its layer: packed, and of what is
-/// packed in it.
+/// Returns an archive of `web:VERSION`, and its layer's blob digest and diff ID.
 fn archive(version: u8) -> (Vec<u8>, [Digest; 2]) {
     let layer = layer(version);
     let packed = gzip(&layer);
@@ -24,7 +23,8 @@ fn archive(version: u8) -> (Vec<u8>, [Digest; 2]) {
     (layout.tar(), digests)
 }
 
-/// Has a version come as an update does; gives how many bytes of its layer moved.
+/// Fetches a version as uncompressed chunks, as an update does. Returns the layer bytes
+/// transferred.
 fn update(here: &Store, there: &Store, version: u8) -> usize {
     let name = format!("web:{version}");
     let target = there.resolve(&name, None).unwrap().target.digest;
@@ -44,7 +44,7 @@ fn update(here: &Store, there: &Store, version: u8) -> usize {
 }
 
 #[test]
-fn a_small_change_in_a_compressed_layer_moves_a_small_part() {
+fn a_small_change_in_a_compressed_layer_transfers_few_bytes() {
     let [here, there, third] = [node(), node(), node()];
     let archives = [1, 2, 3].map(archive);
     for store in [&here.1, &third.1] {
@@ -63,12 +63,12 @@ fn a_small_change_in_a_compressed_layer_moves_a_small_part() {
         assert_eq!(own.repo_digests, other.repo_digests);
         assert_eq!(here.1.missing(digests), digests[..1]);
         assert!(there.1.missing(digests).is_empty());
-        // Who has the packed layer may not take this node for one that has it, too.
+        // Peers that have the compressed layer must not count this node as another copy of it.
         let target = own.target.digest;
         assert!(there.1.manifests().contains(&target));
         let said = here.1.manifests();
         assert!(said.contains(&own.id) && !said.contains(&target));
-        // Who knows no more than the target finds it all the same.
+        // A peer that knows only the target digest can still find the image.
         assert!(said.contains(&crate::unpacked(&target)));
         let named = |document| crate::named_in(&here.1.document(document).unwrap());
         assert!(named(&target).contains(&own.id) && named(&target).contains(&digests[0]));
@@ -76,13 +76,13 @@ fn a_small_change_in_a_compressed_layer_moves_a_small_part() {
         let instead = [&here.1, &there.1].map(|store| store.id_instead(&target));
         assert_eq!(instead, [Some(own.id), None]);
     }
-    // It gives on what it has.
+    // This node can serve the content to others.
     let moved = update(&third.1, &here.1, 3);
     assert!(moved <= 2 * CHUNK_BYTES_MAX, "{moved} bytes");
 }
 
 #[test]
-fn another_images_layer_is_as_good_as_an_older_one() {
+fn reuses_chunks_from_a_layer_of_another_image() {
     let (here, there) = (node(), node());
     load(&here.1, &layout("plain:1", &[layer(1)]).tar()).unwrap();
     load(&there.1, &archive(2).0).unwrap();
@@ -91,12 +91,12 @@ fn another_images_layer_is_as_good_as_an_older_one() {
 }
 
 #[test]
-fn a_layer_comes_packed_where_more_of_its_content_is_new() {
+fn a_layer_is_fetched_compressed_if_that_is_smaller_than_its_new_chunks() {
     let (here, there) = (node(), node());
     let shared = noise(1, 1_500_000);
     let plain = Tar::new().file("shared", &shared).done();
     load(&here.1, &layout("plain:1", &[plain]).tar()).unwrap();
-    // Packed it is less than half as large.
+    // This text compresses to less than half its size.
     let bits = noise(2, 8_000_000);
     let text: Vec<u8> = bits.iter().map(|byte| b'0' + byte % 2).collect();
     let layer = Tar::new().file("shared", shared).file("text", text).done();
@@ -114,7 +114,7 @@ fn a_layer_comes_packed_where_more_of_its_content_is_new() {
 }
 
 #[test]
-fn without_an_older_layer_it_comes_packed() {
+fn a_layer_is_fetched_compressed_without_a_similar_local_layer() {
     let (here, there) = (node(), node());
     let (archive, [packed, content]) = archive(1);
     load(&there.1, &archive).unwrap();
@@ -130,7 +130,7 @@ fn without_an_older_layer_it_comes_packed() {
 }
 
 #[test]
-fn what_came_of_a_layer_makes_room_for_what_comes_instead() {
+fn switching_between_compressed_and_plain_deletes_the_other_partial() {
     let (here, there) = (node(), node());
     let [(old, _), (new, [packed, content])] = [1, 2].map(archive);
     load(&here.1, &old).unwrap();
@@ -149,7 +149,7 @@ fn what_came_of_a_layer_makes_room_for_what_comes_instead() {
     };
     let names = |of: Digest| [of.hex(), format!("{}.chunks", of.hex())];
 
-    // Who had it is gone before all of its content is here.
+    // The peer disappears before the uncompressed download completes.
     let list = there.1.chunks(&content).unwrap();
     let partial = fetch.open(content, listed_bytes(&list), &list).unwrap();
     assert!(!partial.lacking().is_empty());
@@ -160,14 +160,14 @@ fn what_came_of_a_layer_makes_room_for_what_comes_instead() {
     assert_eq!(begun(), names(packed));
     drop(partial);
 
-    // Some of the packed one is left as its content comes after all.
+    // A partial compressed download remains when the layer is fetched uncompressed after all.
     drop(fetch);
     update(&here.1, &there.1, 2);
     assert!(begun().is_empty());
 }
 
 #[test]
-fn content_that_leaves_no_room_for_its_folder_goes_again() {
+fn uncompressed_content_is_evicted_if_there_is_no_space_to_unpack_it() {
     let (here, there) = (node(), node());
     let (archive, [packed, content]) = archive(1);
     load(&there.1, &archive).unwrap();
@@ -179,7 +179,8 @@ fn content_that_leaves_no_room_for_its_folder_goes_again() {
     let (_, size) = fetch.layers().unwrap()[0];
     let list = there.1.chunks(&packed).unwrap();
     drop(fetch.open(packed, size, &list).unwrap());
-    // It would fit, and its folder would not: not even where the packed one has begun.
+    // The content would fit but could not be unpacked, even after deleting the partial compressed
+    // download.
     let most = card.f_bavail * card.f_frsize / 4 * 3;
     let refused = fetch.open(content, most, &[]).err().unwrap();
     assert_eq!(refused.kind, Kind::Conflict, "{refused}");
@@ -187,7 +188,7 @@ fn content_that_leaves_no_room_for_its_folder_goes_again() {
     assert!(!begun.exists());
     drop(fetch);
 
-    // It came in an earlier try, and something else has filled the card since.
+    // The content arrived in an earlier attempt, and the disk has filled up since.
     let came = here.0.path().join("blobs/sha256").join(content.hex());
     let file = fs::File::create(&came).unwrap();
     file.set_len(all).unwrap();
@@ -203,7 +204,7 @@ fn content_that_leaves_no_room_for_its_folder_goes_again() {
 }
 
 #[test]
-fn an_image_that_came_so_is_one_like_others() {
+fn an_image_fetched_uncompressed_can_be_resolved_saved_and_reloaded() {
     let (mut here, there, other) = (node(), node(), node());
     let [(old, _), (new, digests)] = [1, 2].map(archive);
     load(&here.1, &old).unwrap();
@@ -227,7 +228,7 @@ fn an_image_that_came_so_is_one_like_others() {
     assert_eq!(other.1.resolve("web:2", None).unwrap().id, image.id);
     assert_eq!(other.1.missing(&digests), digests[..1]);
 
-    // The packed layer comes after all, and is what goes out again.
+    // Once the compressed layer is loaded, the published manifest is used again.
     load(&here.1, &new).unwrap();
     assert!(here.1.missing(&digests).is_empty());
     let image = here.1.resolve("web:2", None).unwrap();
@@ -237,7 +238,7 @@ fn an_image_that_came_so_is_one_like_others() {
     assert_eq!(here.1.disk_usage().unwrap().blobs_size, 0);
 }
 
-/// A node's images, where no other node gives what it lacks.
+/// An image source backed by a single node's store, without peers.
 struct Alone<'a>(&'a Store);
 
 impl Source for Alone<'_> {
@@ -260,7 +261,7 @@ impl Source for Alone<'_> {
     }
 }
 
-/// A bundle of `web:2`, as one node makes it.
+/// Creates a bundle of `web:2` from one node's store.
 fn bundle(from: &Store, base: Option<&Bundle>) -> Vec<u8> {
     let images = ["web:2".to_owned()];
     let sources: [Box<dyn Source + '_>; 1] = [Box::new(Alone(from))];
@@ -281,7 +282,7 @@ fn bundle(from: &Store, base: Option<&Bundle>) -> Vec<u8> {
     bundle
 }
 
-/// Takes a bundle in where no other node has anything; gives its image.
+/// Loads a bundle without any peers and returns the image ID.
 fn receive(store: &Store, bundle: &[u8]) -> Digest {
     let nobody = || Error::not_found("nobody has it");
     let received = store.receive(bundle, &[], &mut |_, _, _| Err(nobody()), &mut |_, _| {});
@@ -289,7 +290,7 @@ fn receive(store: &Store, bundle: &[u8]) -> Digest {
 }
 
 #[test]
-fn bundles_need_no_packed_layer_where_what_was_packed_is() {
+fn bundles_accept_uncompressed_content_in_place_of_a_compressed_layer() {
     let (here, there, other) = (node(), node(), node());
     let [(old, _), (new, digests)] = [1, 2].map(archive);
     load(&here.1, &old).unwrap();
@@ -299,7 +300,7 @@ fn bundles_need_no_packed_layer_where_what_was_packed_is() {
     assert_eq!(receive(&other.1, &bundle(&here.1, None)), id);
     assert_eq!(other.1.missing(&digests), digests[..1]);
 
-    // Nor does one that leaves it out, as an earlier one brought it elsewhere.
+    // This also holds for a bundle that omits the layer because its base has it.
     let path = other.0.path().join("base.skep");
     fs::write(&path, bundle(&there.1, None)).unwrap();
     let base = Bundle::open(&path, &[]).unwrap();
@@ -308,7 +309,7 @@ fn bundles_need_no_packed_layer_where_what_was_packed_is() {
     assert_eq!(receive(&here.1, &next), id);
     assert_eq!(here.1.missing(&digests), digests[..1]);
 
-    // Nor where neither is, and all others have it only unpacked.
+    // It also holds if this node has neither form, and peers have only the uncompressed one.
     let last = node();
     let mut bring = |layer: Digest, _: Option<u64>, _: &mut dyn FnMut(LoadProgress)| {
         let list = here.1.chunks(&layer)?;

@@ -1,9 +1,8 @@
-//! A crash at any point leaves the whole image or none.
+//! Tests that a crash at any point leaves either the complete image or none.
 //!
-//! How: a load is stopped by a reader that fails after n bytes while the
-//! store's folder is copied as a crash would leave it; every copy is opened
-//! again and must hold the old image whole, the new one whole or not at all,
-//! and no file more.
+//! The store's directory is copied at many points during a load, as a crash would leave it. Each
+//! copy is reopened and must contain the complete old image, the new image completely or not at
+//! all, and no other files.
 
 use super::build::*;
 use crate::{Digest, Store};
@@ -25,7 +24,7 @@ pub(super) fn copy(from: &Path, to: &Path) {
     assert!(status.success());
 }
 
-/// Reads on, and has the folder copied before every so many bytes.
+/// A reader that calls `at_step` before each read of at most `step` bytes.
 struct Watched<'a> {
     bytes: &'a [u8],
     step: usize,
@@ -50,7 +49,7 @@ fn assert_whole(folder: &Path, old: Digest, new: Digest) -> bool {
         }
         store.save(&[id.to_string()], None, io::sink()).unwrap();
     }
-    // No stray file: removing the images leaves nothing.
+    // Removing the images must leave no stray files.
     store.prune(true, &[], &|_| false).unwrap();
     assert_eq!(
         paths(&folder.join("blobs")),
@@ -85,7 +84,7 @@ fn a_crash_while_loading_leaves_all_or_nothing() {
         step: 8_000,
         at_step: &mut at_step,
     };
-    // Once more in the middle of unpacking.
+    // Also take copies during unpacking.
     let mut unpacking = 0;
     let new = store
         .load(reader, &mut |_| {
@@ -114,7 +113,7 @@ fn a_crash_while_loading_leaves_all_or_nothing() {
 }
 
 #[test]
-fn what_a_table_does_not_vouch_for_goes_at_the_next_start() {
+fn open_removes_files_that_the_table_does_not_reference() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path();
     let id = {
@@ -135,7 +134,7 @@ fn what_a_table_does_not_vouch_for_goes_at_the_next_start() {
     let store = Store::open_with(data, small()).unwrap();
     fs::remove_file(data.join("images/table.json.new")).ok();
     assert_eq!(paths(data), before);
-    // A layer lost by hand is unpacked again when it is asked for.
+    // A manually deleted layer is unpacked again on demand.
     fs::remove_dir_all(&store.layers(&id).unwrap()[0]).unwrap();
     drop(store);
     let store = Store::open_with(data, small()).unwrap();
@@ -147,7 +146,7 @@ fn what_a_table_does_not_vouch_for_goes_at_the_next_start() {
 }
 
 #[test]
-fn a_lost_layer_that_came_again_by_half_is_unpacked_once_more() {
+fn a_lost_layer_that_was_partly_restored_is_unpacked_again() {
     let folder = tempfile::tempdir().unwrap();
     let open = || Store::open_with(folder.path(), small()).unwrap();
     let store = open();
@@ -156,14 +155,14 @@ fn a_lost_layer_that_came_again_by_half_is_unpacked_once_more() {
     drop(store);
     fs::remove_dir_all(&layer).unwrap();
     drop(open());
-    // The power went before its files were on the card.
+    // Simulate a power failure before the layer's files were synced.
     fs::create_dir(&layer).unwrap();
     open().layers(&id).unwrap();
     assert!(layer.join("hello").exists());
 }
 
 #[test]
-fn a_damaged_table_costs_no_image() {
+fn a_corrupt_table_loses_no_image() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path();
     let table = data.join("images/table.json");
@@ -185,7 +184,7 @@ fn a_damaged_table_costs_no_image() {
     let store = Store::open_with(data, small()).unwrap();
     assert!(store.resolve(&id.to_string(), None).is_ok());
 
-    // Nor do two of them: only the names are gone.
+    // If both copies are corrupt, only the tags are lost.
     drop(store);
     for name in ["table.json", "table.json.old"] {
         fs::write(data.join("images").join(name), "{").unwrap();
@@ -198,7 +197,7 @@ fn a_damaged_table_costs_no_image() {
 }
 
 #[test]
-fn loading_again_mends_what_the_card_forgot() {
+fn loading_again_repairs_corrupt_blobs() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let archive = layout("x:1", &[hello()]).tar();

@@ -1,4 +1,4 @@
-//! Every form an image may come in, and that it goes out as it came.
+//! Tests of all supported archive formats, and that saving reproduces what was loaded.
 
 use super::build::*;
 use crate::{ContainerDefaults, Digest, ImportOptions, Kind, Platform, Store};
@@ -11,7 +11,7 @@ fn store() -> (tempfile::TempDir, Store) {
     (folder, store)
 }
 
-/// An archive as Docker wrote it before 25.
+/// Returns an archive in the format of Docker before version 25.
 fn old_docker() -> Vec<u8> {
     let (a, b) = (hello(), Tar::new().file("second", "2").done());
     let config = config(
@@ -37,7 +37,7 @@ fn old_docker() -> Vec<u8> {
 }
 
 #[test]
-fn an_old_docker_archive_with_links_between_layers() {
+fn loads_a_legacy_docker_archive_with_symlinked_layers() {
     let (folder, store) = store();
     let loaded = load(&store, &old_docker()).unwrap();
     let names: Vec<_> = loaded.iter().map(|l| l.name.clone().unwrap()).collect();
@@ -50,7 +50,7 @@ fn an_old_docker_archive_with_links_between_layers() {
         Some(&["/hello".to_owned()][..])
     );
     assert_eq!(image.size, 15);
-    // Only what the image needs stays: two layers, config, manifest.
+    // Only the needed blobs remain: two layers, the config and the manifest.
     assert_eq!(paths(&folder.path().join("blobs/sha256")).len(), 4);
     assert!(
         load(&store, &old_docker())
@@ -58,7 +58,7 @@ fn an_old_docker_archive_with_links_between_layers() {
             .iter()
             .all(|l| l.replaced.is_none())
     );
-    // The same archive, packed, is the same image to the last digest.
+    // Compressing the archive changes none of the image's digests.
     let (_other_folder, other) = self::store();
     load(&other, &gzip(&old_docker())).unwrap();
     assert_eq!(other.resolve("web:1", None).unwrap().target, image.target);
@@ -68,7 +68,7 @@ fn an_old_docker_archive_with_links_between_layers() {
 }
 
 #[test]
-fn what_comes_again_does_not_take_the_place_of_what_is_here() {
+fn loading_again_does_not_replace_existing_blob_files() {
     use std::os::unix::fs::MetadataExt;
     let (folder, store) = store();
     let blobs = folder.path().join("blobs/sha256");
@@ -83,7 +83,7 @@ fn what_comes_again_does_not_take_the_place_of_what_is_here() {
 }
 
 #[test]
-fn layers_of_every_packing_from_tar_and_folder() {
+fn loads_gzip_zstd_and_plain_layers_from_a_tar_or_directory() {
     let tars: Vec<Vec<u8>> = (0..3)
         .map(|n| Tar::new().file(&format!("f{n}"), "x").done())
         .collect();
@@ -121,13 +121,13 @@ fn layers_of_every_packing_from_tar_and_folder() {
         .unwrap();
     let loaded = load(&other, &packed).unwrap();
     assert_eq!(loaded[0].name.as_deref(), Some("app:v1"));
-    // In a tar a bare tag says of nothing what it is a tag of.
+    // A tar has no directory name to supply the repository for a bare tag.
     let unnamed = load(&store, &layout.tar()).unwrap();
     assert_eq!(unnamed[0].name, None);
 }
 
 #[test]
-fn of_nested_variants_the_nodes_own_is_unpacked_and_the_others_kept() {
+fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     let host = Platform::host().to_string();
     let foreign = if host.contains("arm64") {
         "linux/amd64"
@@ -179,7 +179,7 @@ fn of_nested_variants_the_nodes_own_is_unpacked_and_the_others_kept() {
             .ends_with("does not provide the specified platform (linux/riscv64)")
     );
 
-    // Out and in again: same target, same variants, attestation included.
+    // Saving and loading preserves the target, the variants and the attestation.
     let mut saved = Vec::new();
     store.save(&["multi:1".into()], None, &mut saved).unwrap();
     let (_other_folder, other) = self::store();
@@ -187,7 +187,7 @@ fn of_nested_variants_the_nodes_own_is_unpacked_and_the_others_kept() {
     let again = other.resolve("multi:1", None).unwrap();
     assert_eq!((again.id, &again.target), (image.id, &image.target));
     assert!(other.resolve("multi:1", Some(&foreign)).is_ok());
-    // One variant alone.
+    // Save a single variant.
     let mut one = Vec::new();
     store
         .save(&["multi:1".into()], Some(&foreign), &mut one)
@@ -198,7 +198,7 @@ fn of_nested_variants_the_nodes_own_is_unpacked_and_the_others_kept() {
 }
 
 #[test]
-fn an_index_tells_of_variants_that_are_elsewhere() {
+fn distribution_lists_platforms_that_are_not_stored_locally() {
     let host = Platform::host().to_string();
     let mut layout = Layout::default();
     let own = layout.image(&host, &plain(&[hello()]));
@@ -215,7 +215,7 @@ fn an_index_tells_of_variants_that_are_elsewhere() {
 }
 
 #[test]
-fn saving_gives_what_an_old_docker_can_read() {
+fn saved_archives_are_readable_by_old_docker_versions() {
     let tar = hello();
     let mut layout = Layout::default();
     let image = layout.image(&Platform::host().to_string(), &[(zstd(&tar), tar.clone())]);
@@ -242,7 +242,7 @@ fn saving_gives_what_an_old_docker_can_read() {
 }
 
 #[test]
-fn importing_a_root_file_system() {
+fn imports_a_root_file_system() {
     let (_folder, store) = store();
     let changes = ["CMD [\"/hello\"]", "ENV A=1", "EXPOSE 80"]
         .map(String::from)
@@ -288,7 +288,7 @@ fn importing_a_root_file_system() {
 }
 
 #[test]
-fn committing_what_a_container_changed() {
+fn commits_container_changes_as_a_new_layer() {
     let (_folder, store) = store();
     let loaded = load(&store, &layout("web:1", &[hello()]).tar()).unwrap();
     let below = loaded[0].id;
@@ -337,7 +337,7 @@ fn committing_what_a_container_changed() {
 }
 
 #[test]
-fn loads_of_the_same_layers_at_the_same_time() {
+fn concurrent_loads_share_layers_safely() {
     let (_folder, store) = store();
     let shared: Vec<Vec<u8>> = (0..4)
         .map(|n| Tar::new().file(&format!("f{n}"), vec![n; 200_000]).done())
