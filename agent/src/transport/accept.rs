@@ -1,4 +1,4 @@
-//! Taking in connections that others begin.
+//! Accepts incoming QUIC connections.
 
 use super::link::{CloseCode, close};
 use super::places::Place;
@@ -16,7 +16,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     while let Some(incoming) = shared.endpoint.accept().await {
         let under_way = shared.handshakes.taken();
         if under_way >= limits::HANDSHAKES_UNPROVEN && incoming.may_retry() {
-            // May not fail: it may retry.
+            // Cannot fail, because `may_retry` returned true.
             let _ = incoming.retry();
             continue;
         }
@@ -33,8 +33,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    /// Writes a line about somebody who has proven nothing. Whoever reaches the
-    /// port can have it written without end: a minute's first ones are.
+    /// Logs a message about an unauthenticated peer. Any host that reaches the port can trigger
+    /// this, so only the first few lines per minute are logged.
     pub(super) fn tell_of(&self, from: SocketAddr, what: &dyn Display) {
         let now = Instant::now();
         let mut lines = lock(&self.lines);
@@ -53,7 +53,7 @@ impl Shared {
 
 async fn handshake(shared: Arc<Shared>, incoming: Incoming, place: Place) {
     let from = socket::plain(incoming.remote_address());
-    // What is shown is decided when the packet is taken in.
+    // The certificate to present is chosen when the first packet is accepted.
     let standing = shared.standing();
     let is_for_frames = frames::is_for_frames(&incoming);
     let connecting = match &standing {

@@ -1,5 +1,4 @@
-//! Connections that this node begins: when one is needed, and how often it is
-//! tried.
+//! Outgoing connections: dials on demand and retries with backoff.
 
 use super::link::{CloseCode, Link, Made, close, is_expiry, is_removal};
 use super::peers::{Slot, until};
@@ -17,7 +16,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Sees to it that a node is dialed when something waits for it.
+/// Starts dialing a node if something is waiting for it and no connection or dial exists.
 pub(super) fn when_needed(shared: &Arc<Shared>, slot: &Arc<Slot>) {
     let mut state = slot.state();
     if state.dial.is_running || state.link.is_some() || !state.wants() {
@@ -27,7 +26,7 @@ pub(super) fn when_needed(shared: &Arc<Shared>, slot: &Arc<Slot>) {
     crate::threads::spawn(run(shared.clone(), slot.clone())).detach();
 }
 
-/// Dials until there is a connection or nothing waits for one any more.
+/// Dials until a connection exists or nothing is waiting for one.
 async fn run(shared: Arc<Shared>, slot: Arc<Slot>) {
     loop {
         let not_before = slot.state().dial.not_before;
@@ -61,14 +60,14 @@ async fn run(shared: Arc<Shared>, slot: Arc<Slot>) {
     }
 }
 
-/// A connection is made anew so many times at most; each takes a handshake's
-/// time when nobody answers.
+/// Maximum attempts to replace a connection. Each takes a handshake timeout if the peer does not
+/// respond.
 const AGAIN_MAX: usize = 8;
 
-/// Makes a connection beside the one that there is, which was made with
-/// another certificate; the new one takes over.
+/// Replaces, in the background, a connection that was made with an older certificate. The old one
+/// is used until the new one is ready.
 pub(super) fn again_later(shared: &Arc<Shared>, slot: &Arc<Slot>) {
-    // Boxed: a connection that is made may itself be one to make anew.
+    // Boxed because this is recursive: the new connection may need replacing too.
     let again: Pin<Box<dyn Future<Output = ()> + Send>> =
         Box::pin(again(shared.clone(), slot.clone()));
     crate::threads::spawn(again).detach();
@@ -82,18 +81,18 @@ async fn again(shared: Arc<Shared>, slot: Arc<Slot>) {
         if link.own == standing.leaf {
             return;
         }
-        // Not all at once; and late enough that nobody takes it for one of two
-        // dialed at once.
+        // Add jitter, and wait long enough that the peer does not treat this as a simultaneous
+        // dial.
         let pause = limits::AT_ONCE + Duration::from_millis(u64::from(spread()));
         until(link.since.max(Instant::now() - limits::AT_ONCE) + pause).await;
         if !link.is_current() {
-            // What took over may have the older certificate, too.
+            // The connection that replaced it may also use the old certificate.
             continue;
         }
         match connect(&shared, &slot, link.remote()).await {
-            // It may lose, as one of two dialed at once would.
+            // It may still lose the tie-break for simultaneous dials.
             Ok(link) => shared.take(link).await,
-            // The old one still serves.
+            // The old connection still works.
             Err(error) => log::info!("node {}: not connected anew: {error}", slot.node),
         }
     }
@@ -109,7 +108,7 @@ async fn connect(shared: &Arc<Shared>, slot: &Slot, address: SocketAddr) -> Resu
     link(connection, &shown, standing.leaf.clone(), true)
 }
 
-/// A link of a connection whose certificates TLS has found good.
+/// Creates a link from a connection whose certificates TLS has verified.
 pub(super) fn link(
     connection: Connection,
     shown: &tls::Shown,
@@ -127,8 +126,8 @@ pub(super) fn link(
     }))
 }
 
-/// A connection that the other end has agreed to as well: with TLS 1.3 the
-/// server judges the client's certificate when the client is done already.
+/// Connects and waits for the server's HANDSHAKE_DONE. In TLS 1.3 the server verifies the client's
+/// certificate only after the client has finished its handshake.
 pub(super) async fn handshake(
     shared: &Shared,
     config: quinn::ClientConfig,
@@ -154,12 +153,12 @@ pub(super) async fn handshake(
     .await
 }
 
-/// The consent comes a round trip after the handshake, and QUIC has no way to
-/// wait for it: it is looked for so often.
+/// Poll interval for HANDSHAKE_DONE. It arrives one round trip after the handshake, and quinn has
+/// no API to wait for it.
 const CONSENT_POLL: Duration = Duration::from_millis(2);
 
 fn failure(shared: &Shared, name: &str, error: &ConnectionError) -> Error {
-    // Nobody takes it: the next attempt says it again.
+    // If the queue is full, the next attempt sends the event again.
     if is_removal(error) {
         let _ = shared.events.try_send(Event::Unwelcome(name.into()));
     } else if is_expiry(error) {
@@ -168,7 +167,7 @@ fn failure(shared: &Shared, name: &str, error: &ConnectionError) -> Error {
     Error::unavailable(error.to_string())
 }
 
-/// Opens a stream both ways, on the connection that there is or on a new one.
+/// Opens a bidirectional stream to a node, connecting first if necessary.
 pub(super) async fn open(shared: &Arc<Shared>, to: &Contact, kind: Kind) -> Result<Stream> {
     let unreachable = |why: &str| {
         Error::unavailable(format!(
@@ -195,10 +194,10 @@ pub(super) async fn open(shared: &Arc<Shared>, to: &Contact, kind: Kind) -> Resu
     .await
 }
 
-/// The connection to a node; waits for one attempt to make it.
+/// Returns the connection to a node. If there is none, waits for one dial attempt.
 pub(super) async fn reach(shared: &Arc<Shared>, slot: &Arc<Slot>) -> Option<Arc<Link>> {
     if let Some(link) = slot.link().filter(|link| link.rests()) {
-        // One that the peer has forgotten ends by this, and not under who needs it.
+        // Probe first, so that a connection that the peer has lost fails here and not in use.
         link.is_alive(limits::ALIVE).await;
     }
     let waiting = {
@@ -220,7 +219,7 @@ pub(super) async fn reach(shared: &Arc<Shared>, slot: &Arc<Slot>) -> Option<Arc<
     waiting.recv().await.ok()
 }
 
-/// Asks for nothing more on a connection.
+/// Closes a connection normally.
 pub(super) fn done(connection: &Connection) {
     close(connection, CloseCode::Done, "done");
 }

@@ -1,5 +1,5 @@
-//! Frames on streams: four bytes of length, little-endian, then postcard. The
-//! first frame of a stream is a [`Hello`].
+//! Stream framing: a 4-byte little-endian length followed by a postcard payload. The first frame of
+//! a stream is a [`Hello`].
 
 use super::limits::{FRAME_STALL, HELLO_MAX, PIECE};
 use super::queue::Frame;
@@ -13,44 +13,43 @@ use std::time::Duration;
 
 const LENGTH_BYTES: usize = 4;
 
-/// Why a stream was ended before its end; the code that its other end sees.
-/// Codes from [`VERSION_CODES`] on carry the version that is spoken instead.
+/// The error code sent when a stream is aborted. Codes from [`VERSION_CODES`] up encode the
+/// protocol version that the sender supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum StreamCode {
-    /// Nobody is interested any more.
+    /// The stream is no longer needed.
     Gone = 0,
     UnknownKind = 1,
 }
 const VERSION_CODES: u64 = 0x100;
 
-/// What is wrong with what came.
+/// An error while reading or writing a frame.
 #[derive(Debug)]
 pub(super) enum Fault {
     TooLarge {
         bytes: usize,
         max: usize,
     },
-    /// The stream ended, or stood still, inside a frame.
+    /// The stream ended or timed out in the middle of a frame.
     Half,
-    /// It cannot be read as what it should be.
+    /// The payload cannot be decoded as the expected type.
     Garbage(&'static str),
-    /// A stream of a newer program.
+    /// The stream uses a newer protocol version.
     Version(u16),
-    /// A stream for something that this program does not know.
+    /// The stream kind is unknown to this version.
     Kind {
         version: u16,
         number: u8,
     },
-    /// A message of a kind that this program does not know; the next one may
-    /// be of one that it knows.
+    /// The message kind is unknown to this version. Later messages may still be readable.
     Message(u32),
-    /// The stream or the connection is gone; nobody's fault.
+    /// The stream or connection was closed. This is not a protocol violation.
     Gone(String),
 }
 
 impl Fault {
-    /// The code for the stream alone, when the connection can go on.
+    /// Returns the stream error code if this fault affects only the stream, not the connection.
     pub(super) fn stream_code(&self) -> Option<VarInt> {
         match self {
             Self::Version(_) => VarInt::from_u64(VERSION_CODES + u64::from(VERSION)).ok(),
@@ -86,7 +85,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What a peer meant by ending a stream.
+/// Describes a stream error code received from a peer.
 pub(super) fn meaning(code: VarInt) -> String {
     match code.into_inner() {
         0 => "the other end is not interested any more".into(),
@@ -99,7 +98,7 @@ pub(super) fn meaning(code: VarInt) -> String {
     }
 }
 
-/// A value with its length in front. `None`: it is larger than any frame.
+/// Encodes a value with its length prefix. Returns `None` if it exceeds the maximum frame size.
 pub(super) fn encode<T: Serialize>(value: &T) -> Option<Frame> {
     let mut frame = postcard::to_extend(value, vec![0; LENGTH_BYTES]).ok()?;
     let length = frame.len() - LENGTH_BYTES;
@@ -114,7 +113,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> R
     postcard::from_bytes(bytes).map_err(|_| Fault::Garbage(what))
 }
 
-/// Opens a stream's conversation, in the version of its connection.
+/// Writes a stream's first frame, using the connection's protocol version.
 pub(super) async fn write_hello(
     stream: &mut SendStream,
     version: u16,
@@ -132,7 +131,7 @@ pub(super) async fn write(stream: &mut SendStream, frame: &[u8]) -> Result<(), F
     })
 }
 
-/// What a stream is for. Must come soon.
+/// Reads a stream's first frame, with a timeout, and returns the stream kind.
 pub(super) async fn read_hello(stream: &mut RecvStream) -> Result<Kind, Fault> {
     let bytes = soon(FRAME_STALL, read(stream, |_| HELLO_MAX)).await?;
     let bytes = bytes.ok_or(Fault::Half)?;
@@ -147,8 +146,8 @@ pub(super) async fn read_hello(stream: &mut RecvStream) -> Result<Kind, Fault> {
     })
 }
 
-/// The next frame; `None` at the stream's end. `max` is told the length that
-/// the frame claims, and says how much is allowed.
+/// Reads the next frame, or returns `None` at the end of the stream. `max` gets the declared length
+/// and returns the size limit.
 pub(super) async fn read(
     stream: &mut RecvStream,
     max: impl FnOnce(usize) -> usize,
@@ -163,7 +162,7 @@ pub(super) async fn read(
     read_body(stream, length).await.map(Some)
 }
 
-/// The length of the next frame; `None` at the stream's end.
+/// Reads the next frame's length, or returns `None` at the end of the stream.
 pub(super) async fn read_length(stream: &mut RecvStream) -> Result<Option<usize>, Fault> {
     let mut length = [0; LENGTH_BYTES];
     let Some(mut filled) = stream.read(&mut length).await.map_err(lost)? else {
@@ -176,12 +175,12 @@ pub(super) async fn read_length(stream: &mut RecvStream) -> Result<Option<usize>
     Ok(Some(u32::from_le_bytes(length) as usize))
 }
 
-/// The rest of a frame.
+/// Reads a frame's payload of `length` bytes.
 pub(super) async fn read_body(stream: &mut RecvStream, length: usize) -> Result<Vec<u8>, Fault> {
     let mut bytes = Vec::new();
     while bytes.len() < length {
         let filled = bytes.len();
-        // Grows with what has come, so that a claim costs nothing.
+        // Grow the buffer as data arrives, so that a false length costs little memory.
         let wanted = length.min((filled * 2).max(PIECE));
         bytes.reserve_exact(wanted - filled);
         bytes.resize(wanted, 0);
@@ -193,14 +192,14 @@ pub(super) async fn read_body(stream: &mut RecvStream, length: usize) -> Result<
     Ok(bytes)
 }
 
-/// At least one byte, within the time that a frame may stand still.
+/// Reads at least one byte, within `FRAME_STALL`.
 async fn some(stream: &mut RecvStream, buffer: &mut [u8]) -> Result<usize, Fault> {
     let read = async { stream.read(buffer).await.map_err(lost) };
     soon(FRAME_STALL, read).await?.ok_or(Fault::Half)
 }
 
-/// What comes within a time, or half a frame. No `async fn`, which would hold
-/// the future twice.
+/// Runs `future` with a timeout, which yields `Fault::Half`. Not an `async fn`, because that would
+/// store the future twice.
 pub(super) fn soon<T>(
     time: Duration,
     future: impl Future<Output = Result<T, Fault>>,

@@ -1,20 +1,19 @@
-//! Frames of containers, in datagrams of connections of their own.
+//! Tunnels the containers' overlay frames in QUIC datagrams on dedicated connections.
 //!
 //! ```text
 //!   carry ──► is there a connection? ─yes─► datagrams ──► Landing of the other node
 //!                     │ no                                       ▲
-//!                     ├─ we dialed the node: dial once more ─────┤
-//!                     └─ it dialed us: ask it to dial once more ─┘
+//!                     ├─ we dialed the node: dial it again ──────┤
+//!                     └─ it dialed us: request a dial-back ──────┘
 //! ```
 //!
-//! The same port, the same certificates, another protocol (`skep-frames/1`):
-//! a bulk transfer has its own queue and congestion, and delays no heartbeat.
-//! Whoever could reach the other for the nodes' talk can for frames, so that a
-//! node behind a router that lets nobody in takes part.
+//! These connections use the same port and certificates as the control connection, but
+//! another protocol (`skep-frames/1`). Bulk traffic thus has its own queue and congestion
+//! control and does not delay heartbeats. The side that dialed the control connection also
+//! dials this one, so it works for a node behind NAT or a firewall.
 //!
-//! **Invariants:** nobody waits for a frame; a frame is taken from members only,
-//! and handed over with the name of who has proven to have sent it. It does not
-//! know networks.
+//! **Invariants:** sending a frame never blocks. Frames are accepted only from members and
+//! are delivered with the sender's authenticated node ID.
 
 use super::link::{CloseCode, Link, close};
 use super::peers::Slot;
@@ -34,35 +33,35 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-/// Takes a frame that a node sent on a network; must not wait.
+/// Callback for a received frame, with the sender and the VNI. It must not block.
 pub(crate) type Landing = Arc<dyn Fn(&NodeId, u32, &[u8]) + Send + Sync>;
 
-/// What the first packet of a connection for frames is addressed to begins
-/// so: the server's half must be chosen before anything can be read. What the
-/// connection is for is settled by TLS.
+/// Prefix of the initial destination connection ID of a frame connection. The server must choose
+/// its configuration before it can decrypt anything. This is only a hint; TLS determines the
+/// protocol.
 const MARK: &[u8] = b"frames";
-/// Bytes of such an address: QUIC wants eight that nobody can guess.
+/// Length of that connection ID in bytes. QUIC requires at least 8 unpredictable bytes.
 const FIRST_ID_BYTES: usize = 16;
 
-/// Ways for frames to every node that there were any for.
+/// The frame connections to every node with which frames have been exchanged.
 pub(super) struct Ways {
     landing: Landing,
     of: Mutex<BTreeMap<NodeId, Arc<Way>>>,
 }
 
-/// The way to one node.
+/// The frame connections to one node.
 struct Way {
-    /// Tells the last frames apart.
+    /// Wrapping sequence number that distinguishes recent frames.
     number: AtomicU16,
     state: Mutex<State>,
-    /// A connection is there.
+    /// Signalled when a connection is established.
     came: (Sender<()>, Receiver<()>),
 }
 
 struct State {
-    /// The newest last: it is the one that is sent on.
+    /// Open connections, oldest first. Frames are sent on the newest.
     open: Vec<Open>,
-    /// Network and frame, while a connection is made.
+    /// (VNI, frame) pairs queued while connecting.
     waiting: VecDeque<(u32, Vec<u8>)>,
     is_sought: bool,
     not_before: Instant,
@@ -100,14 +99,15 @@ impl Ways {
         way
     }
 
-    /// Connections with a node.
+    /// Returns the number of frame connections to a node.
     #[cfg(test)]
     pub(super) fn count(&self, node: &NodeId) -> usize {
         let way = lock(&self.of).get(node).cloned();
         way.map_or(0, |way| lock(&way.state).open.len())
     }
 
-    /// Closes connections, by the node and what it has shown.
+    /// Closes the connections for which `is_cut` returns true, given the node and its certificate
+    /// chain.
     pub(super) fn cut(&self, is_cut: impl Fn(&NodeId, &tls::Shown) -> bool) {
         let ways = lock(&self.of).clone();
         for (node, way) in ways {
@@ -120,15 +120,15 @@ impl Ways {
     }
 }
 
-/// Whether a connection that somebody begins is to carry frames.
+/// Returns true if an incoming connection is a frame connection.
 pub(super) fn is_for_frames(incoming: &Incoming) -> bool {
     incoming.orig_dst_cid().starts_with(MARK)
 }
 
-/// What the first packet is addressed to.
+/// Generates the initial destination connection ID for a frame connection.
 pub(super) fn first_id() -> ConnectionId {
     let mut bytes = [0; FIRST_ID_BYTES];
-    // Without chance two connections collide, and one is made again.
+    // If `getrandom` fails, two connections may collide, and one is then retried.
     let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     bytes
         .iter_mut()
@@ -158,7 +158,7 @@ pub(super) fn carry(shared: &Arc<Shared>, to: &Contact, vni: u32, frame: &[u8]) 
 }
 
 impl Way {
-    /// `false`: the connection is gone.
+    /// Sends a frame. Returns false if the connection is closed.
     fn send(&self, connection: &Connection, vni: u32, frame: &[u8]) -> bool {
         let number = self.number.fetch_add(1, Ordering::Relaxed);
         let Some(room) = connection.max_datagram_size() else {
@@ -168,8 +168,7 @@ impl Way {
             match connection.send_datagram(datagram.into()) {
                 Ok(()) => {}
                 Err(SendDatagramError::ConnectionLost(_)) => return false,
-                // The path has just become narrower: whoever sent it does so
-                // again.
+                // The path MTU has just shrunk. The container will retransmit.
                 Err(e) => log::debug!("a frame on network {vni} is dropped: {e}"),
             }
         }
@@ -177,7 +176,7 @@ impl Way {
     }
 }
 
-/// Sees to it that there is a connection to a node.
+/// Establishes a frame connection to a node. On failure, drops the queued frames and backs off.
 async fn seek(shared: Arc<Shared>, way: Arc<Way>, to: Contact) {
     let made = or(connect(&shared, &way, &to), async {
         Timer::after(limits::REACH).await;
@@ -198,7 +197,7 @@ async fn connect(shared: &Arc<Shared>, way: &Way, to: &Contact) -> Result<()> {
     let slot = slot.ok_or_else(|| Error::unavailable("it is no other member"))?;
     let link = dial::reach(shared, &slot).await;
     let link = link.ok_or_else(|| Error::unavailable("it is not reached"))?;
-    // One that came before is heard.
+    // Discard the signal of an earlier connection.
     let _ = way.came.1.try_recv();
     if link.dialed {
         return dial_one(shared, &slot, [to.addr, link.remote()]).await;
@@ -212,7 +211,7 @@ async fn connect(shared: &Arc<Shared>, way: &Way, to: &Contact) -> Result<()> {
     Ok(())
 }
 
-/// A node that is not reached from here asks for a connection.
+/// Handles a dial-back request from a node that cannot reach this one.
 pub(super) async fn asked(shared: &Arc<Shared>, link: &Link) {
     let address = link.remote();
     let contact = Contact {
@@ -227,7 +226,7 @@ pub(super) async fn asked(shared: &Arc<Shared>, link: &Link) {
     }
 }
 
-/// Dials a node at the first of these places that answers.
+/// Dials a node at the first address, then at the second if that fails.
 async fn dial_one(shared: &Arc<Shared>, slot: &Slot, places: [SocketAddr; 2]) -> Result<()> {
     let standing = shared.standing();
     let standing = standing.ok_or_else(|| Error::unavailable("this node is in no cluster"))?;
@@ -244,7 +243,7 @@ async fn dial_one(shared: &Arc<Shared>, slot: &Slot, places: [SocketAddr; 2]) ->
     Ok(())
 }
 
-/// Takes in a connection for frames, whoever began it.
+/// Registers an incoming or outgoing frame connection.
 pub(super) fn take(shared: &Arc<Shared>, connection: Connection) {
     let from = socket::remote(&connection);
     let Some(shown) = tls::peer(&connection).map(Arc::new) else {
@@ -261,7 +260,7 @@ pub(super) fn take(shared: &Arc<Shared>, connection: Connection) {
     let way = shared.frames.way(&node);
     let mut state = lock(&way.state);
     if state.open.len() >= limits::FRAMES_CONNECTIONS_MAX {
-        // Its other end began a newer one, and has most likely forgotten it.
+        // The peer opened a newer connection and has probably lost the oldest.
         let oldest = state.open.remove(0);
         close(&oldest.connection, CloseCode::Replaced, "replaced");
     }
@@ -278,7 +277,7 @@ pub(super) fn take(shared: &Arc<Shared>, connection: Connection) {
     crate::threads::spawn(land(shared.clone(), way, node, connection)).detach();
 }
 
-/// Hands over what comes until the connection ends.
+/// Delivers received frames until the connection closes.
 async fn land(shared: Arc<Shared>, way: Arc<Way>, node: NodeId, connection: Connection) {
     let mut reader = Reader::default();
     while let Ok(datagram) = connection.read_datagram().await {

@@ -1,9 +1,9 @@
-//! Becoming a member, and getting another certificate.
+//! Joining a cluster and renewing a node certificate.
 //!
-//! Who asks shows no certificate, for it has none, or one that ran out: its
-//! signing request proves its key. Whom it asks must be a manager whose
-//! certificate an expected authority issued, or one that a member believes
-//! anyway. The connection carries the one question and is closed.
+//! The client presents no certificate, because it has none or it has expired. Its CSR proves that
+//! it holds its key. The server must be a manager whose certificate was issued by an expected CA,
+//! or by a CA that the node already trusts as a member. The connection carries one request and is
+//! then closed.
 
 use super::frame::{self, Fault, soon};
 use super::link::{CloseCode, close};
@@ -22,16 +22,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A question for a certificate.
+/// A request for a node certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JoinAsk {
-    /// `None`: another certificate for a node that is a member already.
+    /// The join token. `None` when an existing member renews its certificate.
     pub(crate) token: Option<String>,
-    /// DER; says and proves the key, thereby the node.
+    /// The CSR, in DER. It proves possession of the key, which identifies the node.
     pub(crate) request: Vec<u8>,
-    /// What the node says of itself, in the words of who asks.
+    /// The node's description, encoded by the caller.
     pub(crate) description: Vec<u8>,
-    /// Where others are to reach it. `None`: where it asks from.
+    /// The address to advertise. `None` means the request's source address.
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) availability: Availability,
 }
@@ -40,32 +40,32 @@ pub(crate) struct JoinAsk {
 pub(crate) enum JoinAnswer {
     Admitted(Box<Admitted>),
     Refused {
-        /// Docker's words where it has some.
+        /// The error text, worded as in Docker where possible.
         reason: String,
-        /// Asking again, later or elsewhere, may be answered otherwise.
+        /// The failure is temporary: a retry, or another manager, may succeed.
         is_passing: bool,
     },
-    /// Who asked for another certificate is no member any more.
+    /// The node that requested a renewal is no longer a member.
     NotAMember,
 }
 
-/// What a member is told at first.
+/// The certificate and cluster information that an admitted node receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Admitted {
     pub(crate) cluster: ClusterId,
     /// PEM: the node's certificate, then its issuer's.
     pub(crate) chain_pem: String,
-    /// PEM: the authorities to believe.
+    /// PEM: the trusted CA certificates.
     pub(crate) ca_certs_pem: Vec<String>,
     pub(crate) managers: Vec<Contact>,
-    /// Where others will reach it.
+    /// The node's advertised address.
     pub(crate) addr: SocketAddr,
     /// PEM: as [`Membership::ca_crosses_pem`].
     pub(crate) ca_crosses_pem: Vec<String>,
 }
 
 impl Admitted {
-    /// As it is kept; others reach the node at `addr`.
+    /// Converts this into the stored form, with `addr` as the advertised address.
     pub(crate) fn membership(self, addr: SocketAddr) -> Membership {
         Membership {
             cluster: self.cluster,
@@ -78,17 +78,18 @@ impl Admitted {
     }
 }
 
-/// Takes the answer; dropped without one, the asker is told to try elsewhere.
+/// Sends the response to a join request. If it is dropped unused, the client gets a temporary
+/// failure.
 pub(crate) struct JoinReply(Sender<JoinAnswer>);
 
 impl JoinReply {
     pub(crate) fn answer(self, answer: JoinAnswer) {
-        // The asker may be gone.
+        // The client may have disconnected.
         let _ = self.0.try_send(answer);
     }
 }
 
-/// Asks the manager at an address.
+/// Sends a join request to the manager at `addr`.
 pub(super) async fn ask(
     shared: &Arc<Shared>,
     addr: SocketAddr,
@@ -107,7 +108,7 @@ pub(super) async fn ask(
     .await;
     let why = connection.close_reason();
     dial::done(&connection);
-    // Why the other end closed it says more than that it did.
+    // The peer's close reason is more informative than the stream error.
     answer.map_err(|fault| match why {
         Some(why) => within(&why),
         None => within(&fault),
@@ -125,7 +126,7 @@ async fn converse(connection: &Connection, ask: &JoinAsk) -> Result<JoinAnswer, 
     frame::decode(&bytes.ok_or(Fault::Half)?, "answer")
 }
 
-/// Hears a peer that has proven nothing: one question.
+/// Serves a connection without a client certificate. It may send one join request.
 pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
     let from = socket::remote(connection);
     let Some(place) = shared.strangers.take(from.ip()) else {
@@ -159,7 +160,7 @@ pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
         shared.tell_of(from, &format!("join: {fault}"));
         close(connection, CloseCode::Violation, &fault.to_string());
     }
-    // The asker closes when it has its answer.
+    // The client closes the connection after it has read the response.
     let gone = async {
         connection.closed().await;
     };
@@ -170,7 +171,7 @@ pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
     dial::done(connection);
 }
 
-/// Answers one question.
+/// Reads one join request and writes the response.
 pub(super) async fn serve(
     shared: &Arc<Shared>,
     from: SocketAddr,
@@ -180,8 +181,8 @@ pub(super) async fn serve(
     let asked = frame::read(receive, |_| limits::JOIN_FRAME_MAX);
     let bytes = soon(limits::FRAME_STALL, asked).await?;
     let ask = frame::decode(&bytes.ok_or(Fault::Half)?, "question")?;
-    // Only while it is judged: a member that opens streams and neither asks nor
-    // listens would keep all others from their certificates.
+    // Count the request only while it is evaluated. Otherwise a member that opens streams and
+    // stalls could keep all others from getting certificates.
     let judging = Judging::begin(shared);
     let answer = match shared.joins.load(Ordering::Relaxed) > limits::JOINS_MAX {
         true => passing("too many nodes join at once"),
@@ -194,7 +195,7 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// A question under judgement, counted.
+/// Guard that counts a join request while it is being evaluated.
 struct Judging(Arc<Shared>);
 
 impl Judging {

@@ -1,11 +1,11 @@
-//! Messages on a connection: what waits on a lane goes out, and what comes is taken in.
+//! Sends and receives the messages of each lane (an ordered message class) on a connection.
 //!
-//! Consensus and gossip have a stream each way. Assignments with their reports, and
-//! sync, have one both ways: who first has something to say opens it, and the other
-//! answers on it. If both begin at once there are two, and each keeps to its own.
+//! Consensus and gossip use one unidirectional stream per direction. Control (assignments and
+//! reports) and sync use a bidirectional stream: the first side with a message opens it, and the
+//! other replies on it. If both open one at once, each side writes on its own.
 //!
-//! **Invariant:** an end writes a lane on one stream at a time, so order holds, and
-//! writes nothing on one that the other end may yet refuse.
+//! **Invariant:** a node writes a lane on one stream at a time, which preserves order. It writes no
+//! message on a stream that the peer may still refuse.
 
 use super::frame::{self, Fault};
 use super::link::{Link, refuse};
@@ -19,15 +19,15 @@ use smol::Timer;
 use smol::future::or;
 use std::sync::Arc;
 
-/// Sends what waits on a lane, in order, while this connection is the one to
-/// use; then lets the next one go on once all of it has arrived.
+/// Sends a lane's queued messages in order while this connection is current. Then waits for their
+/// acknowledgement before it releases the lane to the next connection.
 pub(super) async fn write(shared: &Arc<Shared>, slot: &Slot, link: &Arc<Link>, lane: Lane) {
     let _turn = slot.turn(lane).lock().await;
     let mut stream = None;
     while link.is_current() {
         if !lane.one_way().may_open(Some(link.own_role)) {
-            // A node that was just promoted: the connection that says so is
-            // under way, and what waits goes there.
+            // This node was just promoted. Leave the messages for the connection that is being made
+            // with the new certificate.
             superseded(link).await;
             continue;
         }
@@ -43,7 +43,7 @@ pub(super) async fn write(shared: &Arc<Shared>, slot: &Slot, link: &Arc<Link>, l
             }
             log::warn!("node {}: {lane:?}: {fault}", link.node);
             stream = None;
-            // It is not going to want the next one at once.
+            // Back off: the peer would probably refuse the next message too.
             let pause = async {
                 Timer::after(limits::REFUSED).await;
             };
@@ -71,7 +71,7 @@ async fn write_one(
     bytes: &[u8],
 ) -> Result<(), Fault> {
     if stream.is_none() {
-        // Boxed: it is done once, and each connection would keep room for it.
+        // Boxed: this runs once, but would enlarge every connection's future.
         *stream = Some(Box::pin(open(shared, link, lane)).await?);
     }
     match stream {
@@ -80,7 +80,7 @@ async fn write_one(
     }
 }
 
-/// Where to write a lane from now on.
+/// Returns the stream on which to write a lane, opening one if necessary.
 async fn open(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Result<SendStream, Fault> {
     let mut stream = lock(&link.answers).remove(&lane);
     if stream.is_none() && lane.has_answers() {
@@ -94,7 +94,7 @@ async fn open(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Result<Send
     Ok(stream)
 }
 
-/// Among streams, which otherwise have 0.
+/// Returns a lane's QUIC stream priority. The default for streams is 0.
 fn priority(lane: Lane) -> i32 {
     match lane {
         Lane::Consensus => 3,
@@ -111,8 +111,8 @@ pub(super) async fn open_one_way(link: &Link, lane: Lane) -> Result<SendStream, 
     Ok(stream)
 }
 
-/// The own half of a stream both ways, whose other half is read from now on.
-/// `None`: none is to be had, or the other end is older than they are.
+/// Opens a bidirectional stream, starts reading it and returns its send half. Returns `None` if no
+/// stream is available or the peer is too old to support this.
 async fn open_exchange(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Option<SendStream> {
     let opened = frame::soon(limits::CROWDED, async {
         let opened = link.connection.open_bi().await;
@@ -126,7 +126,7 @@ async fn open_exchange(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Op
             false => Err(Fault::Garbage("hello")),
         }
     };
-    // The next connection waits for this lane, and nobody may be there any more.
+    // Give up once superseded: the next connection needs this lane, and the peer may be gone.
     let overdue = async {
         superseded(link).await;
         Timer::after(limits::LINGER).await;
@@ -144,7 +144,7 @@ async fn open_exchange(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Op
     }
 }
 
-/// The other end has opened a stream both ways for a lane.
+/// Accepts a bidirectional stream that the peer opened for a lane.
 pub(super) async fn accept_exchange(
     shared: &Arc<Shared>,
     link: &Arc<Link>,
@@ -162,10 +162,10 @@ async fn greet(link: &Link, lane: Lane, send: &mut SendStream) -> Result<(), Fau
     frame::write_hello(send, link.version, Kind::Exchange(lane)).await
 }
 
-/// Sends a large message on a stream of its own, where order does not matter;
-/// gives it back when it must go with the others.
+/// Sends a large message on its own stream if the lane does not need ordering. Returns the message
+/// if it must be sent on the lane's stream instead.
 fn send_beside(link: &Arc<Link>, lane: Lane, bytes: Vec<u8>) -> Option<Vec<u8>> {
-    /// Behind everything else.
+    /// Lower than all lanes.
     const PRIORITY: i32 = -1;
     if bytes.len() <= limits::LARGE || lane.has_answers() {
         return Some(bytes);
@@ -192,7 +192,7 @@ fn send_beside(link: &Arc<Link>, lane: Lane, bytes: Vec<u8>) -> Option<Vec<u8>> 
     None
 }
 
-/// Takes in what comes on a stream of one lane, in a task of its own.
+/// Spawns a task that reads a lane's messages from `stream`.
 pub(super) fn listen(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane, stream: RecvStream) {
     let (shared, link) = (shared.clone(), link.clone());
     crate::threads::spawn(async move {
@@ -220,7 +220,7 @@ async fn read_messages(shared: &Shared, link: &Link, lane: Lane, mut stream: Rec
                 let from = link.peer();
                 shared.hear(Heard::Received { from, message }).await;
             }
-            // A later version says more than this one understands.
+            // Skip message kinds from newer versions.
             Err(fault @ Fault::Message(_)) => {
                 log::debug!("node {}: passed over {fault}", link.node);
             }
@@ -253,7 +253,7 @@ async fn read_message(
     }
 }
 
-/// What one frame may have, by who says it and where.
+/// Returns the maximum frame size in bytes for the sender's role and the lane.
 fn frame_max(role: NodeRole, lane: Lane) -> usize {
     match (role, lane) {
         (_, Lane::Gossip | Lane::Sync) => limits::GOSSIP_FRAME_MAX,

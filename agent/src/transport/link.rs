@@ -1,7 +1,7 @@
-//! One connection to a proven peer, and all that flows on it.
+//! One connection to an authenticated peer.
 //!
-//! One task drives a connection: a writer for each lane, and what comes in.
-//! Streams that the peer opened have a task each, as many as are allowed.
+//! One task drives the connection: it runs a writer for each lane and accepts incoming streams and
+//! datagrams. Each stream that the peer opens gets its own task, up to the stream limit.
 
 use super::frame::{self, Fault, StreamCode};
 use super::limits;
@@ -22,24 +22,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Why a connection was closed; its other end sees the number and a text.
+/// Why a connection was closed. The peer receives this code and a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum CloseCode {
     Stopping = 0,
-    /// Another connection between the two is used.
+    /// Another connection between the two nodes is used.
     Replaced = 1,
-    /// The peer is no member any more.
+    /// The peer is no longer a member.
     Removed = 2,
-    /// What came cannot be, or may not.
+    /// The peer sent invalid or unauthorized data.
     Violation = 3,
-    /// Too much waits; begin anew.
+    /// Too much data is queued; the peer should reconnect.
     Overflow = 4,
     Busy = 5,
     Silent = 6,
     /// This node left the cluster.
     Left = 7,
-    /// The conversation is over.
+    /// The exchange is complete.
     Done = 8,
     /// Two nodes have the same key.
     Copy = 9,
@@ -47,16 +47,16 @@ pub(super) enum CloseCode {
 
 /// Closes a connection; the text is for the other side's log.
 pub(super) fn close(connection: &Connection, code: CloseCode, why: &str) {
-    /// Fits one packet.
+    /// Fits in one packet.
     const TEXT_MAX: usize = 256;
     let text = why.as_bytes();
     let text = text.get(..TEXT_MAX).unwrap_or(text);
     connection.close(VarInt::from_u32(code as u32), text);
 }
 
-/// Whether the other end says that this node is no member any more.
+/// Returns true if the peer closed the connection because this node is no longer a member.
 pub(super) fn is_removal(why: &ConnectionError) -> bool {
-    /// TLS's alert for the certificate of somebody who was removed.
+    /// The TLS alert sent for the certificate of a removed node.
     const CERTIFICATE_REVOKED: u8 = 44;
     match why {
         ConnectionError::ApplicationClosed(close) => {
@@ -69,21 +69,22 @@ pub(super) fn is_removal(why: &ConnectionError) -> bool {
     }
 }
 
-/// Whether the other end says that this node's certificate has run out.
+/// Returns true if the peer closed the connection because this node's certificate has expired.
 pub(super) fn is_expiry(why: &ConnectionError) -> bool {
-    /// TLS's alert for that.
+    /// The TLS alert `certificate_expired`.
     const CERTIFICATE_EXPIRED: u8 = 45;
     matches!(why, ConnectionError::ConnectionClosed(close)
         if close.error_code == TransportErrorCode::crypto(CERTIFICATE_EXPIRED))
 }
 
-/// What a board is told whose key another one has; see [`first_of_copies`].
+/// Returns the close reason for a node whose key is already in use at `first`. [`first_of_copies`]
+/// parses it.
 pub(super) fn copy_text(first: SocketAddr) -> String {
     format!("this node is at {first} already, with the same key")
 }
 
-/// Where the first board with this node's key is, when the other end takes
-/// this one for a copy.
+/// Returns the address of the other node with this node's key, if the peer rejected this node as a
+/// duplicate.
 pub(super) fn first_of_copies(why: &ConnectionError) -> Option<SocketAddr> {
     let ConnectionError::ApplicationClosed(close) = why else {
         return None;
@@ -94,49 +95,49 @@ pub(super) fn first_of_copies(why: &ConnectionError) -> Option<SocketAddr> {
     words.find_map(|word| word.parse().ok())
 }
 
-/// A connection whose other end has proven who it is.
+/// A connection to an authenticated peer.
 pub(super) struct Link {
     pub(super) connection: Connection,
-    /// What both ends speak.
+    /// The negotiated protocol version.
     pub(super) version: u16,
     pub(super) node: NodeId,
     pub(super) role: NodeRole,
-    /// What this node has shown.
+    /// The certificate that this node presented.
     pub(super) own: Arc<CertificateDer<'static>>,
-    /// And thereby was to the other end.
+    /// This node's role according to that certificate.
     pub(super) own_role: NodeRole,
     /// Whether this node dialed.
     pub(super) dialed: bool,
     pub(super) since: Instant,
-    /// Streams both ways, and large messages under way: a connection that was
-    /// replaced waits for them.
+    /// Number of open bidirectional streams and large messages in flight. A replaced connection
+    /// stays open until it is zero.
     pub(super) streams: AtomicUsize,
-    /// Frames that are large are read one at a time.
+    /// Allows only one large frame to be read at a time.
     pub(super) large_in: Semaphore,
     pub(super) large_out: Arc<Semaphore>,
-    /// The own halves of lanes' streams that the other end has opened, until there
-    /// is something to say on them.
+    /// Send halves of the lane streams that the peer opened, kept until the lane has a message to
+    /// send.
     pub(super) answers: Mutex<BTreeMap<Lane, SendStream>>,
     /// Set when another connection takes over.
     pub(super) superseded: OnceCell<()>,
     pub(super) pulse: Mutex<Pulse>,
     pub(super) width: Mutex<Width>,
-    /// Where the other end was at the last look.
+    /// The peer's address at the last check.
     at: Mutex<SocketAddr>,
 }
 
-/// Signs of life, as seen by the watch.
+/// Counters for the periodic liveness check.
 #[derive(Default)]
 pub(super) struct Pulse {
     pub(super) received: u64,
     pub(super) sent: u64,
-    /// Looks since anything was received.
+    /// Number of checks since a packet was last received.
     pub(super) quiet: u32,
-    /// Since when something sent has no answer.
+    /// Since when sent data has gone without any response.
     pub(super) waiting_since: Option<Instant>,
 }
 
-/// What a link is made of.
+/// Arguments for creating a link.
 pub(super) struct Made {
     pub(super) connection: Connection,
     pub(super) node: NodeId,
@@ -180,25 +181,25 @@ impl Link {
         }
     }
 
-    /// What the other end has shown, as TLS keeps it.
+    /// Returns the certificate chain that the peer presented.
     pub(super) fn shown(&self) -> Result<tls::Shown, rustls::Error> {
         tls::peer(&self.connection).ok_or(rustls::Error::NoCertificatesPresented)
     }
 
-    /// Where the other end is.
+    /// Returns the peer's current address.
     pub(super) fn remote(&self) -> SocketAddr {
         socket::remote(&self.connection)
     }
 
-    /// Whether the other end is somewhere else than at the last call.
+    /// Returns true if the peer's address has changed since the last call.
     pub(super) fn has_moved(&self) -> bool {
         let now = self.remote();
         std::mem::replace(&mut *super::lock(&self.at), now) != now
     }
 
-    /// Another connection is used from now on.
+    /// Marks this connection as replaced by another.
     pub(super) fn supersede(&self) {
-        // Once is enough.
+        // It may already be set.
         let _ = self.superseded.try_set(());
     }
 
@@ -206,8 +207,8 @@ impl Link {
         !self.superseded.is_initialized()
     }
 
-    /// Whether the same key speaks from two places: the peer dialed although an
-    /// older connection to somewhere else is alive, of which it knows nothing.
+    /// Returns true if two nodes use the same key: the peer dialed although `old`, an earlier
+    /// connection to a different address, is still alive.
     pub(super) async fn is_copy_beside(&self, old: &Self) -> bool {
         if self.dialed || old.since.elapsed() < limits::AT_ONCE || old.remote() == self.remote() {
             return false;
@@ -215,12 +216,13 @@ impl Link {
         old.is_alive(limits::ALIVE).await
     }
 
-    /// Nothing was heard for long: the other end may have lost its power meanwhile.
+    /// Returns true if nothing has been received for a long time. The peer may have lost power
+    /// since.
     pub(super) fn rests(&self) -> bool {
         super::lock(&self.pulse).quiet >= limits::REST_LOOKS
     }
 
-    /// Asks the other end for a sign of life.
+    /// Probes the peer. Returns true if it responds within `patience`.
     pub(super) async fn is_alive(&self, patience: Duration) -> bool {
         let asked = async {
             let mut stream = lanes::open_one_way(self, Lane::Gossip).await?;
@@ -235,12 +237,12 @@ impl Link {
         .await
     }
 
-    /// Closes it for a stream that is not for the peer's role.
+    /// Closes the connection because the peer's role may not open this kind of stream.
     fn forbid(&self, kind: Kind) {
         self.accuse(&format!("a {:?} may not open {kind:?}", self.role));
     }
 
-    /// Closes it for what the peer did.
+    /// Logs a protocol violation and closes the connection.
     pub(super) fn accuse(&self, why: &str) {
         log::warn!(
             "node {} at {}: {why}; connection closed",
@@ -251,7 +253,7 @@ impl Link {
     }
 }
 
-/// Drives a connection to its end.
+/// Drives a connection until it closes.
 pub(super) async fn run(shared: Arc<Shared>, slot: Arc<Slot>, link: Arc<Link>) {
     let write = |lane| lanes::write(&shared, &slot, &link, lane);
     let writers = zip(
@@ -266,18 +268,18 @@ pub(super) async fn run(shared: Arc<Shared>, slot: Arc<Slot>, link: Arc<Link>) {
     let ended = async {
         let why = link.connection.closed().await;
         log::debug!("node {}: connection ended: {why}", link.node);
-        // Of the type of `work`: a future around that one would hold it twice.
+        // Match the output type of `work`. Wrapping `work` would store that future twice.
         Default::default()
     };
     or(ended, work).await;
     shared.ended(&slot, &link).await;
 }
 
-/// Closes a connection that was replaced, once nothing is under way on it.
+/// Closes a replaced connection once it has no active streams.
 async fn linger(link: &Link) {
     superseded(link).await;
-    // A peer that was started anew knows nothing of it, and who only listens
-    // on a stream would not hear that.
+    // Keep probing: a restarted peer has lost this connection, and a stream that only reads would
+    // never notice.
     while Box::pin(link.is_alive(limits::SILENCE)).await {
         Timer::after(limits::LINGER).await;
         if link.streams.load(Ordering::Relaxed) == 0 {
@@ -345,7 +347,7 @@ async fn serve(
             shared.tell(Event::File { from, stream }).await;
         }
         Ok(Kind::Image) => {
-            // What nodes say to each other goes first.
+            // Control traffic has priority over image transfers.
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
             let stream = Stream::new(send, receive, held);
             let from = link.peer();
@@ -363,8 +365,8 @@ async fn serve(
     }
 }
 
-/// Ends a stream for what came on it, or the whole connection when no honest
-/// peer would have sent it.
+/// Handles a fault on a stream. Aborts the stream, or closes the connection if the fault is a
+/// protocol violation.
 pub(super) fn refuse(
     link: &Link,
     send: Option<&mut SendStream>,

@@ -1,11 +1,10 @@
-//! Finding members on the local link whose addresses all changed (RFC 6762,
-//! 6763), as when a whole cluster was carried to another network.
+//! Finds cluster members by mDNS (RFC 6762, 6763) after all their addresses have changed,
+//! for example when the whole cluster was moved to another network.
 //!
-//! Who fails to reach a member asks the link for its cluster; members answer
-//! with their id and port. Over IPv4 the address is the one that the answer
-//! came from; over IPv6 that is one of the link alone, which no other node
-//! could be told, and the answer names one that can. Nothing is said while all
-//! is well.
+//! A node that cannot reach a member sends a query for its cluster, and members respond with
+//! their ID and port. Over IPv4 the response's source address is used. Over IPv6 the source
+//! is link-local and cannot be shared with other nodes, so the response lists global
+//! addresses. Nothing is sent while all members are reachable.
 //!
 //! ```text
 //!   PTR  CLUSTER._sub._skep._udp.local → NODE._skep._udp.local
@@ -13,10 +12,9 @@
 //!   AAAA NODE._skep._udp.local         → the interface's addresses
 //! ```
 //!
-//! **Invariant:** an answer is no more than a place to dial: who answers there
-//! proves itself in the handshake, and a lie costs one attempt in three. Only
-//! nodes that are known already are looked for, so that nothing grows. One
-//! socket speaks both families.
+//! **Invariant:** a response is only an address to try. The TLS handshake authenticates the
+//! peer, and a forged response wastes one dial attempt in three. Responses for unknown nodes
+//! are ignored, so memory is bounded. One socket serves IPv4 and IPv6.
 
 use super::{Shared, limits, spread};
 use crate::mdns::{PACKET_MAX, PORT, join, open, parse, send};
@@ -32,20 +30,20 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-/// How long an answer may be kept, in seconds.
+/// TTL of the records in a response, in seconds.
 const KEPT: u32 = 120;
-/// Answers read from one packet.
+/// Maximum number of members read from one packet.
 const FOUND_MAX: usize = 16;
-/// Addresses of one interface that an answer names.
+/// Maximum number of addresses listed in a response.
 const NAMED_MAX: usize = 4;
-/// Between two questions of this node.
+/// Minimum interval between this node's queries.
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// Between two answers of this node.
+/// Minimum interval between this node's responses.
 const ANSWER_EVERY: Duration = Duration::from_secs(1);
-/// When the link cannot be spoken on, until the next attempt.
+/// Delay before reopening the socket after a failure.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// What happens next.
+/// An event of the mDNS loop.
 enum Next {
     Heard(usize, SocketAddr),
     Lost,
@@ -53,7 +51,8 @@ enum Next {
     Ended,
 }
 
-/// Asks when `lost` says so, and answers, until the transport is gone.
+/// Sends a query whenever `lost` is signalled, and responds to queries, until the transport is
+/// dropped.
 pub(super) async fn run(shared: Weak<Shared>, lost: Receiver<()>, interfaces: fn() -> Vec<u32>) {
     loop {
         let error = match open(PORT) {
@@ -71,14 +70,15 @@ pub(super) async fn run(shared: Weak<Shared>, lost: Receiver<()>, interfaces: fn
     }
 }
 
-/// Speaks until the socket fails, or the transport is gone.
+/// Runs the mDNS loop. Returns the error if the socket fails, or `None` when the transport is
+/// dropped.
 async fn speak(
     shared: &Weak<Shared>,
     lost: &Receiver<()>,
     socket: &UdpSocket,
     interfaces: fn() -> Vec<u32>,
 ) -> Option<io::Error> {
-    // Not to answer oneself.
+    // A random query ID lets this node ignore its own queries.
     let id = u16::from_le_bytes([spread(), spread()]);
     let mut packet = [0; PACKET_MAX];
     let (mut asked, mut answered) = (None, None);
@@ -120,7 +120,7 @@ async fn speak(
     }
 }
 
-/// Whether something that may be done so often may be done now; then it was.
+/// Rate limiter: returns true and updates `last` if `every` has elapsed since then.
 fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     let is_due = last.is_none_or(|last| last.elapsed() >= every);
     if is_due {
@@ -129,7 +129,7 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     is_due
 }
 
-/// Addresses of an interface that other nodes can be told.
+/// Returns the global-scope IPv6 addresses of an interface.
 fn named(index: u32) -> Vec<Ipv6Addr> {
     let text = std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default();
     addresses(&text, index)
@@ -194,7 +194,7 @@ fn answer(
     packet.build_bytes_vec_compressed().ok()
 }
 
-/// Whether somebody else asks for the members of this cluster.
+/// Returns true if the packet is another node's query for this cluster.
 fn asks(bytes: &[u8], cluster: &ClusterId, own: u16) -> bool {
     let Some(packet) = parse(bytes) else {
         return false;
@@ -206,7 +206,7 @@ fn asks(bytes: &[u8], cluster: &ClusterId, own: u16) -> bool {
         && packet.questions.iter().any(is_it)
 }
 
-/// Who answers as a member of this cluster, and where it seems to be.
+/// Returns the node IDs and unverified addresses in a response for this cluster.
 fn found(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
     let Some(packet) = parse(bytes) else {
         return Vec::new();
@@ -235,7 +235,7 @@ fn found(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, Socket
             } else {
                 of(&record.name)
             };
-            // An interface without an address speaks from none.
+            // An interface without an address sends from the unspecified address.
             let ip = ip.filter(|ip| !ip.is_unspecified())?;
             Some((NodeId::from(node), (ip, place.port).into()))
         }
@@ -250,7 +250,7 @@ fn is_name(name: &Name<'_>, text: &str) -> bool {
 }
 
 impl Shared {
-    /// Takes note of where a member seems to be.
+    /// Records an address found by mDNS as a dial candidate for a known member.
     fn nearby(&self, node: &NodeId, addr: SocketAddr) {
         let slot = self.members().slots.get(node).cloned();
         if let Some(slot) = slot {
@@ -259,7 +259,7 @@ impl Shared {
         }
     }
 
-    /// A member is not where it was. Asks the link, after some attempts.
+    /// Triggers an mDNS query once enough dials to a member have failed.
     pub(super) fn search(&self, failures: u32) {
         if failures >= limits::SEARCH_AFTER {
             let _ = self.lost.try_send(());
@@ -273,7 +273,7 @@ mod tests {
     use crate::mdns::listed;
 
     #[test]
-    fn what_is_asked_is_answered_and_understood_in_one_cluster_only() {
+    fn queries_and_responses_match_only_their_own_cluster() {
         let (ours, theirs) = (ClusterId::from("c1"), ClusterId::from("c2"));
         let asked = question(&ours, 7).expect("builds");
         assert!(asks(&asked, &ours, 8));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn no_room_is_reserved_for_what_is_not_there() {
+    fn headers_with_inflated_record_counts_are_rejected() {
         let (ours, node) = (ClusterId::from("c1"), NodeId::from("n0de"));
         let good = answer(&ours, &node, 2377, &[]).expect("builds");
         assert!(parse(&good).is_some());
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
+    fn corrupted_packets_do_not_cause_a_panic() {
         let (ours, from) = (ClusterId::from("c1"), IpAddr::from([192, 0, 2, 7]));
         let (node, named) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
         let good = answer(&ours, &node, 2377, &named).expect("builds");
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn only_interfaces_to_other_machines_are_spoken_on() {
+    fn loopback_and_container_interfaces_are_skipped() {
         let text = "Idx\tDevice    : Count Querier\tGroup    Users Timer\tReporter\n\
             1\tlo        :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
             4\teth0      :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_the_link_alone_are_not_named() {
+    fn only_global_addresses_are_advertised() {
         let text = "fe8000000000000000fc00fffe000001 04 40 20 80     eth0\n\
             fd000000000000000000000000000002 04 40 00 82     eth0\n\
             fd000000000000000000000000000009 0a 40 00 82     eth1\n\
