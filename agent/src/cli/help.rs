@@ -1,11 +1,11 @@
-//! Usage texts, made from the command tables, and the errors that end in one.
+//! Help texts generated from the command tables, and errors that include a usage line.
 
 use super::command::Command;
 use super::exit::{self, Exit, Outcome};
 use super::flags::{self, Wrong};
 use super::vocabulary::{self, Group};
 
-/// What may stand before the command's words.
+/// Flags accepted before the command name.
 pub(super) const GLOBAL_FLAGS: &str = "\
 H host list The node to talk to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default $SKEP_HOST, $DOCKER_HOST, unix:///run/skep/skep.sock)
 D debug bool Accepted, without effect
@@ -22,7 +22,7 @@ v version bool Print the client's version";
 /// Commands a newcomer looks for first.
 const COMMON: &[&str] = &["run", "exec", "ps", "load", "images", "version", "info"];
 
-/// A flag that was not understood: Docker ends these with 125.
+/// Returns the error for an invalid flag, with Docker's exit code 125.
 pub(super) fn flag_error(program: &str, path: &str, operands: &str, wrong: Wrong) -> Exit {
     let name = join(program, path);
     let usage = usage_line(&name, operands);
@@ -36,7 +36,7 @@ pub(super) fn flag_error(program: &str, path: &str, operands: &str, wrong: Wrong
 }
 
 pub(super) fn arity_error(program: &str, path: &str, operands: &str, complaint: &str) -> Exit {
-    // Docker's own wording differs here.
+    // Docker uses "See" for this case and "Run" for the others.
     let verb = if complaint.contains("at least") && !complaint.contains("at most") {
         "See"
     } else {
@@ -49,7 +49,7 @@ pub(super) fn arity_error(program: &str, path: &str, operands: &str, complaint: 
     ))
 }
 
-/// Returns a line that suggests the most similar of `known`, or nothing.
+/// Returns a line that suggests the most similar of `known`, or an empty string.
 pub(super) fn suggestion<'a>(
     word: &str,
     prefix: &str,
@@ -81,7 +81,7 @@ fn usage_line(name: &str, operands: &str) -> String {
     }
 }
 
-/// `help WORDS` and `WORDS --help`.
+/// Prints the help for `help COMMAND` and `COMMAND --help`.
 pub(super) fn print_for(program: &str, words: &[String]) -> Outcome {
     if words.is_empty() {
         print_top(program);
@@ -121,7 +121,7 @@ fn command_text(program: &str, path: &str, command: &Command) -> String {
     text
 }
 
-/// Docker's name of a kind of value.
+/// Returns the type name that Docker's help shows for a flag kind.
 pub(super) fn shown_kind(kind: &str) -> &str {
     match kind {
         "env" | "label" | "host" | "address" | "resource" | "stream" | "rule" | "weight"
@@ -132,7 +132,7 @@ pub(super) fn shown_kind(kind: &str) -> &str {
     }
 }
 
-/// The flags of a table, a title and a block a group.
+/// Formats a flag table, with one titled section per group.
 fn options_text(table: &[flags::Flag], untitled: &str) -> String {
     let left = |flag: &flags::Flag| {
         let short = flag
@@ -185,7 +185,7 @@ fn listing(title: &str, rows: &[(&str, &str)]) -> String {
     text
 }
 
-/// What a group holds.
+/// Returns the help text that lists a group's commands.
 pub(super) fn group_text(program: &str, group: &Group) -> String {
     let prefix = format!("{} ", group.name);
     let mut rows: Vec<(&str, &str)> = vocabulary::all()
@@ -227,7 +227,7 @@ pub(super) fn print_top(program: &str) {
             .map(|g| (g.name, g.about))
             .collect()
     };
-    // Called as docker, the program is the client and nothing else.
+    // When invoked as `docker`, the program is only a client.
     let node = match program {
         "docker" => String::new(),
         _ => listing(

@@ -1,4 +1,4 @@
-//! Which node to talk to, and a byte stream to it.
+//! Selects the node's API address and connects to it.
 
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
@@ -11,11 +11,11 @@ use super::exit::{self, Exit};
 use super::flags::Flags;
 use crate::tls::{self, Files};
 
-/// Where the agent listens unless told otherwise.
+/// The agent's default socket.
 const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 /// Docker's port for an unencrypted API.
 const DEFAULT_TCP_PORT: u16 = 2375;
-/// The one for an encrypted API.
+/// Docker's port for the API over TLS.
 const DEFAULT_TLS_PORT: u16 = 2376;
 
 /// The address of a node's API.
@@ -25,19 +25,19 @@ pub(super) enum Host {
     Tcp(String),
     /// TCP with TLS.
     Tls(String, Files),
-    /// Reached through `docker system dial-stdio` there.
+    /// Connects by running `docker system dial-stdio` on the remote host.
     Ssh {
         user: Option<String>,
         host: String,
         port: Option<String>,
-        /// The socket there; else that client's own choice.
+        /// The remote socket path. If `None`, the remote client chooses.
         socket: Option<String>,
     },
 }
 
 impl Host {
-    /// In Docker's order: `--context`, `-H`, `SKEP_HOST`, `DOCKER_HOST`,
-    /// `DOCKER_CONTEXT`, the current context, the default socket.
+    /// Selects the host in Docker's order of precedence: `--context`, `-H`, `SKEP_HOST`,
+    /// `DOCKER_HOST`, `DOCKER_CONTEXT`, the current context, the default socket.
     pub(super) fn choose(top: &Flags) -> Result<Self, Exit> {
         let flag = top.list("host");
         if flag.len() > 1 {
@@ -77,7 +77,7 @@ impl Host {
         Self::parse(named, tls_files(top)).map_err(Exit::failure)
     }
 
-    /// `files`: TCP is to be encrypted.
+    /// Parses a host URL. TCP uses TLS if `files` is set.
     fn parse(text: &str, files: Option<Files>) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
@@ -118,8 +118,8 @@ impl Host {
                     Some((host, port)) => (host.to_owned(), Some(port.to_owned())),
                     None => (target.to_owned(), None),
                 };
-                // A name that ssh would take for an option must not reach it, nor
-                // a path the shell there that it would take for more.
+                // Reject names that ssh would parse as options, and paths that the remote shell
+                // would interpret.
                 let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
                 if host.is_empty()
                     || !path.chars().all(is_plain)
@@ -139,8 +139,8 @@ impl Host {
         }
     }
 
-    /// A connected stream. A TCP socket and the pipe to ssh are handed out as
-    /// the same type: to reading, writing and closing they are alike.
+    /// Connects to the host. TCP and ssh connections are also returned as a `UnixStream`, because
+    /// reads, writes and shutdown work the same on all of them.
     pub(super) fn connect(&self) -> std::io::Result<UnixStream> {
         match self {
             Self::Unix(path) => UnixStream::connect(path),
@@ -191,12 +191,12 @@ impl std::fmt::Display for Host {
     }
 }
 
-/// A variable that says something.
+/// Returns an environment variable if it is set and not empty.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// What Docker's flags and variables say of TLS; `None`: nothing is encrypted.
+/// Returns the TLS files from Docker's flags and variables, or `None` if TLS is off.
 fn tls_files(top: &Flags) -> Option<Files> {
     let by_flag = top.bool("tls") || top.bool("tlsverify");
     let by_variable = || variable("DOCKER_TLS").or_else(|| variable("DOCKER_TLS_VERIFY"));
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tls_has_a_port_of_its_own() {
+    fn tls_defaults_to_port_2376() {
         let files = Files {
             ca: "ca.pem".into(),
             cert: "cert.pem".into(),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_read_as_docker_reads_them() {
+    fn parses_host_urls_as_docker_does() {
         assert_eq!(
             Host::parse("unix:///a/b.sock", None),
             Ok(Host::Unix("/a/b.sock".into()))

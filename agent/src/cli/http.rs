@@ -1,6 +1,5 @@
-//! HTTP/1.1 to the node's socket: one connection a request, version
-//! negotiation by `/_ping`, bodies read as blocking streams, and connections
-//! taken over (`hijack`) for attach and exec.
+//! The CLI's HTTP/1.1 client. It uses one connection per request, negotiates the API version with
+//! `/_ping`, reads bodies as blocking streams, and hijacks connections for attach and exec.
 
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -18,26 +17,26 @@ use super::exit::Exit;
 use super::host::Host;
 use super::json::Value;
 
-/// The newest Engine API this client speaks.
+/// The newest Engine API version that this client supports.
 const API_VERSION: (u32, u32) = (1, 51);
-/// The version it speaks to a daemon that does not name one.
+/// The version used if the daemon does not report one.
 const OLDEST_VERSION: (u32, u32) = (1, 24);
-/// Bytes of an upload read and sent at a time.
+/// Chunk size of uploads.
 const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
-/// Says who the user is to a registry.
+/// Header that carries registry credentials.
 const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
-/// An error body longer than this is not shown whole.
+/// Longer error bodies are truncated.
 const ERROR_BODY_BYTES_MAX: u64 = 64 * 1024;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 type Stream = smol::Async<UnixStream>;
 
-/// A request that did not succeed.
+/// A failed request.
 #[derive(Debug)]
 pub(super) struct Fault {
-    /// The status, when the daemon answered at all.
+    /// The HTTP status, if the daemon responded.
     pub(super) status: Option<u16>,
-    /// The daemon's own words, or what happened on the way.
+    /// The daemon's error message, or a description of the local error.
     pub(super) message: String,
 }
 
@@ -71,26 +70,26 @@ impl From<Fault> for Exit {
 
 pub(super) type Answer<T> = Result<T, Fault>;
 
-/// What the daemon said of itself when first asked.
+/// The result of API version negotiation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ping {
     pub(super) version: (u32, u32),
 }
 
-/// A node's API.
+/// A client for a node's API.
 pub(super) struct Client {
     host: Host,
     ping: OnceLock<Ping>,
 }
 
-/// An upload.
+/// A request body.
 pub(super) enum Upload {
     Nothing,
     Json(String),
     Tar(Box<dyn Read + Send + 'static>),
 }
 
-/// The query of a request under construction.
+/// A query string builder.
 #[derive(Default)]
 pub(super) struct Query(String);
 
@@ -121,7 +120,7 @@ impl Query {
         }
     }
 
-    /// Adds Docker's filter document unless there is none.
+    /// Adds the `filters` parameter unless it is empty.
     pub(super) fn filters(self, filters: &super::filters::Filters) -> Self {
         if filters.is_empty() {
             self
@@ -165,7 +164,7 @@ impl Client {
         Ok(self.ping()?.version)
     }
 
-    /// Asks the daemon once which API it speaks.
+    /// Negotiates the API version on first use.
     fn ping(&self) -> Answer<&Ping> {
         if let Some(ping) = self.ping.get() {
             return Ok(ping);
@@ -193,7 +192,7 @@ impl Client {
         self.request(Method::GET, path, Upload::Nothing)?.json()
     }
 
-    /// The answer's text as sent, for printing it unchanged.
+    /// Returns the raw response body, for printing it unchanged.
     pub(super) fn get_text(&self, path: &str) -> Answer<String> {
         self.request(Method::GET, path, Upload::Nothing)?.text()
     }
@@ -203,12 +202,12 @@ impl Client {
         self.request(Method::POST, path, body)?.json()
     }
 
-    /// A document that came from the daemon goes back, changed.
+    /// Posts a document, typically one read from the daemon and then modified.
     pub(super) fn post_document(&self, path: &str, document: &Value) -> Answer<Value> {
         self.post_document_as(None, path, document)
     }
 
-    /// The same, with who the user is to a registry.
+    /// Like `post_document`, with registry credentials.
     pub(super) fn post_document_as(
         &self,
         login: Option<&str>,
@@ -223,12 +222,12 @@ impl Client {
         self.request(Method::DELETE, path, Upload::Nothing)?.json()
     }
 
-    /// Any request; an answer that is no success becomes the fault it tells of.
+    /// Sends a request. An error status is returned as a `Fault`.
     pub(super) fn request(&self, method: Method, path: &str, body: Upload) -> Answer<Response> {
         self.request_as(None, method, path, body)
     }
 
-    /// The same, with who the user is to a registry.
+    /// Like `request`, with registry credentials.
     pub(super) fn request_as(
         &self,
         login: Option<&str>,
@@ -248,8 +247,7 @@ impl Client {
         response.or_fault(head)
     }
 
-    /// A request whose connection is taken over: the raw stream, and what of
-    /// it was read already.
+    /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
     pub(super) fn hijack(
         &self,
         path: &str,
@@ -305,7 +303,7 @@ impl Client {
                 .await
                 .map_err(|e| Fault::local(e.to_string()))?;
         smol::spawn(async move {
-            // Its failure reaches the request that waits on it.
+            // Connection errors are reported through the pending request.
             let _ = connection.with_upgrades().await;
         })
         .detach();
@@ -327,9 +325,9 @@ impl Client {
         })
     }
 
-    /// Docker's words for a daemon that does not answer.
+    /// Returns Docker's error message for an unreachable daemon.
     fn unreachable(&self, e: &io::Error) -> Fault {
-        // Certificates that do not fit are no missing daemon.
+        // A certificate error does not mean that the daemon is down.
         if e.kind() == io::ErrorKind::InvalidData {
             return Fault::local(format!("error during connect: {}: {e}", self.host));
         }
@@ -350,12 +348,12 @@ impl Client {
     }
 }
 
-/// [`API_VERSION`] as it is written.
+/// Returns [`API_VERSION`] as a string.
 pub(super) fn newest_version() -> String {
     format!("{}.{}", API_VERSION.0, API_VERSION.1)
 }
 
-/// An error with what caused it.
+/// Formats an error with its chain of causes.
 fn chain(e: &dyn std::error::Error) -> String {
     match e.source() {
         Some(source) => format!("{e}: {}", chain(source)),
@@ -403,7 +401,7 @@ fn upload(body: Upload) -> (Vec<(HeaderName, String)>, Body) {
     }
 }
 
-/// A success on its way in; reading it blocks.
+/// A successful response. Reading its body blocks.
 pub(super) struct Response {
     inner: hyper::Response<Incoming>,
     rest: Bytes,
@@ -418,7 +416,7 @@ impl Response {
             .unwrap_or("")
     }
 
-    /// The whole body.
+    /// Reads the whole body as text.
     pub(super) fn text(mut self) -> Answer<String> {
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes)
@@ -426,7 +424,7 @@ impl Response {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// The whole body as JSON; an empty one is null.
+    /// Reads the whole body as JSON. An empty body is null.
     pub(super) fn json(self) -> Answer<Value> {
         let text = self.text()?;
         if text.trim().is_empty() {
@@ -434,7 +432,7 @@ impl Response {
         }
         match Value::parse(text.as_bytes()) {
             Ok(value) => Ok(value),
-            // `/_ping` and its like answer in plain text.
+            // Some routes, such as `/_ping`, respond in plain text.
             Err(_) => Ok(Value::String(text)),
         }
     }

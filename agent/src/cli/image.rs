@@ -150,7 +150,7 @@ q quiet bool Only ids
     ),
 ];
 
-/// An image's name in a path: its slashes are the path's.
+/// Escapes an image name for a URL path, keeping `/`, `:` and `@`.
 fn segment(name: &str) -> String {
     escape(name)
         .replace("%2F", "/")
@@ -158,7 +158,7 @@ fn segment(name: &str) -> String {
         .replace("%40", "@")
 }
 
-/// Platforms as the API takes them.
+/// Adds each `--platform` value to the query as JSON.
 fn platforms(inv: &Invocation, query: Query, key: &str) -> Query {
     inv.flags
         .list("platform")
@@ -209,7 +209,7 @@ fn load(inv: &Invocation) -> Outcome {
     let loaded = response
         .map_err(Exit::from)
         .and_then(|it| progress::show(it, false));
-    // The node knows only that a blob lacks, not why.
+    // The node only sees a missing blob, so also report why writing the archive failed.
     if let Some(Ok(Err(why))) = packing.filter(|it| it.is_finished()).map(|it| it.join()) {
         exit::warn(&why.message);
     }
@@ -280,15 +280,14 @@ fn prefetch(inv: &Invocation) -> Outcome {
     progress::show(response, inv.flags.bool("quiet"))
 }
 
-/// Has the nodes that a service may run on take its image; what is shown is no
-/// output of the command.
+/// Prefetches a service's image to the nodes that can run it. Progress goes to stderr.
 pub(super) fn prefetch_for(inv: &Invocation, spec: &Value) -> Outcome {
     let (image, rules) = wanted_by(spec);
     let response = send_to_nodes(inv, image, rules.into_iter())?;
     progress::show_aside(response, inv.flags.bool("quiet"))
 }
 
-/// A service's image, and the constraints for who may run it, in any order.
+/// Returns a service's image and its set of placement constraints.
 pub(super) fn wanted_by(spec: &Value) -> (&str, BTreeSet<&str>) {
     let template = spec.at("TaskTemplate");
     let rules = template.strings("Placement.Constraints").into_iter();
@@ -303,7 +302,7 @@ fn send_to_nodes<'a>(
     let query = Query::new().with("image", image);
     let query = rules.fold(query, |query, rule| query.with("constraint", rule));
     let path = query.on("/skep/v1/images/prefetch");
-    // Where no node has it, one asks its registry.
+    // If no node has the image, one pulls it from the registry and needs credentials.
     let login = credentials::of_image(image)?;
     let login = login.as_deref();
     Ok(inv
@@ -330,12 +329,12 @@ fn pull(inv: &Invocation) -> Outcome {
     exit::print_line(&canonical(&full))
 }
 
-/// Fetches an image for another command: what is shown is no output of it.
+/// Pulls an image for another command. Progress goes to stderr.
 pub(super) fn pull_quietly(inv: &Invocation, name: &str, quiet: bool) -> Outcome {
     progress::show_aside(ask_for(inv, name)?, quiet)
 }
 
-/// Asks the daemon to fetch an image.
+/// Sends the pull request to the daemon.
 fn ask_for(inv: &Invocation, name: &str) -> Outcome<super::http::Response> {
     let (repo, tag) = match name.split_once('@') {
         Some((repo, digest)) => (split_tag(repo).0, digest),
@@ -384,7 +383,7 @@ fn push(inv: &Invocation) -> Outcome {
     }
 }
 
-/// The name with the registry and folder that Docker leaves out.
+/// Adds the default registry and the `library/` namespace where the name omits them.
 fn canonical(name: &str) -> String {
     match name.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
@@ -450,7 +449,7 @@ const HISTORY: Listing = Listing {
     ],
 };
 
-/// 2000-01-01: what is older has no date.
+/// 2000-01-01. Earlier times are shown as `N/A`.
 const EPOCH_SECONDS: i64 = 946_684_800;
 
 fn history(inv: &Invocation) -> Outcome {
@@ -517,7 +516,7 @@ fn prune(inv: &Invocation) -> Outcome {
     ))
 }
 
-/// Removes unused images; what went, and how many bytes it had.
+/// Removes unused images. Returns the report text and the reclaimed bytes.
 pub(super) fn prune_unused(
     inv: &Invocation,
     all: bool,
@@ -545,7 +544,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_completed_for_the_registry() {
+    fn canonical_adds_the_default_registry_and_namespace() {
         assert_eq!(canonical("redis"), "docker.io/library/redis");
         assert_eq!(canonical("a/b:1"), "docker.io/a/b:1");
         assert_eq!(canonical("localhost:5000/a"), "localhost:5000/a");
@@ -553,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_documents() {
+    fn platforms_are_encoded_as_json() {
         assert_eq!(
             platform_json("linux/arm64/v8"),
             r#"{"architecture":"arm64","os":"linux","variant":"v8"}"#

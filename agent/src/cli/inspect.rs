@@ -1,5 +1,4 @@
-//! `inspect` of anything: documents as the daemon sent them, indented, or
-//! through a template.
+//! `inspect` for all object types. Prints the daemon's JSON indented, or through a template.
 
 use super::command::{Arity, Command, Invocation};
 use super::exit::{self, Exit, Outcome};
@@ -25,8 +24,8 @@ pub(super) const COMMAND: Command = Command::new(
     run,
 );
 
-/// Where objects of each type are, in the order they are tried, and whether
-/// their times are no strings.
+/// Object types in lookup order: name, URL prefix, URL suffix, and whether templates treat the
+/// timestamps as time values instead of strings.
 const KINDS: &[(&str, &str, &str, bool)] = &[
     ("container", "/containers/", "/json", false),
     ("image", "/images/", "/json", false),
@@ -40,7 +39,7 @@ const KINDS: &[(&str, &str, &str, bool)] = &[
     ("config", "/configs/", "", true),
 ];
 
-/// Prints a document a name; those that are not there are told of at the end.
+/// Prints one document per name. Failures are reported at the end.
 pub(super) fn each(
     inv: &Invocation,
     names: &[String],
@@ -78,7 +77,7 @@ pub(super) fn each(
     Exit::all(failures)
 }
 
-/// [`each`] for one type, named by its folder in the API.
+/// Runs [`each`] for one object type.
 pub(super) fn of_type(inv: &Invocation, kind: &str) -> Outcome {
     let Some((_, before, after, typed)) = KINDS.iter().find(|(name, ..)| *name == kind) else {
         return Err(Exit::failure(format!(
@@ -116,7 +115,7 @@ fn fetch(
     } else {
         ""
     };
-    // Slashes of an image's name are part of the path.
+    // Slashes in an image name are part of the path.
     let name = escape(name)
         .replace("%2F", "/")
         .replace("%3A", ":")
@@ -144,11 +143,11 @@ fn run(inv: &Invocation) -> Outcome {
     each(inv, &inv.operands, |name| any(inv, name))
 }
 
-/// The first object of any type that the name names.
+/// Returns the first object of any type with this name.
 fn any(inv: &Invocation, name: &str) -> Answer<(String, Scope)> {
     for (_, before, after, typed) in KINDS {
         match fetch(inv, before, name, after, scope(*typed)) {
-            // Not there, not of a swarm, or not a thing this daemon has.
+            // Try the next type: not found, not in a swarm, or not supported by this daemon.
             Err(Fault {
                 status: Some(400 | 404 | 406 | 501 | 503),
                 ..

@@ -1,6 +1,6 @@
-//! Booleans and whole numbers, as Go reads them in flags.
+//! Parses booleans and integers as Go's flag parser does.
 
-/// Docker's booleans.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub(super) fn parse_bool(value: &str) -> Result<bool, String> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -9,7 +9,7 @@ pub(super) fn parse_bool(value: &str) -> Result<bool, String> {
     }
 }
 
-/// A whole number in any of Go's bases.
+/// Parses a decimal or `0x` hexadecimal integer.
 pub(super) fn parse_int(value: &str) -> Result<i64, String> {
     let (negative, digits) = match value.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -24,7 +24,7 @@ pub(super) fn parse_int(value: &str) -> Result<i64, String> {
         .map_err(|_| number_reason("ParseInt", value))
 }
 
-/// Why a text is none of what one of Go's `strconv` functions reads.
+/// Returns the syntax error of Go's `strconv` function `function`.
 pub(super) fn number_reason(function: &str, value: &str) -> String {
     format!("strconv.{function}: parsing {value:?}: invalid syntax")
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use skep_images::registry::Login;
 use std::io::{self, Write as _};
 
-/// Bytes of a password from standard input.
+/// Maximum size of a password read from standard input.
 const PASSWORD_BYTES_MAX: u64 = 64 << 10;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -102,7 +102,7 @@ fn ask_name() -> Outcome<String> {
     }
 }
 
-/// Has the node ask the registry, and keeps what that has taken.
+/// Has the node verify the credentials with the registry, then stores them.
 fn finish(inv: &Invocation, config: &mut Config, server: &str, mut login: Login) -> Outcome {
     let body = json!({
         "username": login.username,

@@ -48,7 +48,7 @@ fn write_all(inv: &Invocation) -> Outcome {
     Ok(())
 }
 
-/// Escapes other characters, since groff reads its input as Latin-1.
+/// Escapes non-ASCII characters, because groff reads its input as Latin-1.
 fn in_ascii(page: &str) -> String {
     let escaped = page.chars().map(|c| match c.is_ascii() {
         true => c.to_string(),
@@ -57,7 +57,7 @@ fn in_ascii(page: &str) -> String {
     escaped.collect()
 }
 
-/// `skep-service-create` for `service create`.
+/// Returns a page name, such as `skep-service-create` for `service create`.
 fn page_name(words: &str) -> String {
     format!("skep {words}").trim_end().replace(' ', "-")
 }
@@ -83,7 +83,7 @@ fn head(words: &str, about: &str, operands: &str) -> Roff {
     page
 }
 
-/// The page of the program or of a group.
+/// Builds the index page of the program or of a group.
 fn index(group: &str, about: &str) -> Roff {
     let mut page = head(group, about, "COMMAND");
     page.control("SH", ["COMMANDS"]);

@@ -1,12 +1,12 @@
-//! Docker's words, spoken to a node over its HTTP socket.
+//! The Docker-compatible command-line client.
 //!
-//! Owns: finding the command, its flags and its help; turning them into calls
-//! of the Docker Engine API; printing what comes back as `docker` does, with
-//! its exit codes. Invariant: nothing is reached but the socket, so whatever
-//! works here works for every other client of the API too; only `doctor` looks
-//! at the machine besides, for when no agent answers. Does not know:
-//! the agent, its stores or its types; JSON is all it sees, and stack files and
-//! bundles, which Docker's API has no word for.
+//! Parses commands and flags, calls the Docker Engine API, and prints results and exits as `docker`
+//! does. It does not use the agent's stores or types: it handles only JSON, plus stack files and
+//! bundles, which Docker's API does not cover.
+//!
+//! Invariant: the client reaches the node only through the API socket, so every feature is
+//! available to other API clients too. The exception is `doctor`, which also inspects the machine
+//! for when no agent responds.
 
 mod ask;
 mod bundle;
@@ -155,7 +155,8 @@ fn start(
     (command.run)(&invocation).map_err(|exit| with_way_out(program, exit))
 }
 
-/// Adapts Docker's messages, which the API keeps, to a node that may lack `docker`.
+/// Rewrites Docker's messages, which the API keeps, to name `skep` commands, because the node may
+/// lack `docker`. Adds a hint if the agent is unreachable.
 fn with_way_out(program: &str, mut exit: Exit) -> Exit {
     if program == "docker" {
         return exit;
@@ -179,7 +180,7 @@ fn no_such_command(program: &str, words: &[String]) -> Outcome {
     let group = vocabulary::GROUPS.iter().find(|g| g.name == words[0]);
     match (group, words.get(1).map(String::as_str)) {
         (Some(group), Some("--help" | "-h")) => exit::print(&help::group_text(program, group)),
-        // A group alone is no command; Docker tells so where errors go.
+        // Like Docker, print a bare group's help to stderr.
         (Some(group), None) => {
             exit::warn(help::group_text(program, group).trim_end());
             Ok(())
@@ -211,7 +212,7 @@ fn no_such_command(program: &str, words: &[String]) -> Outcome {
     }
 }
 
-/// A line on what there is for a command that Docker has and skep has not.
+/// Returns a hint about skep's alternative to a Docker command that it lacks.
 fn instead_of(word: &str) -> &'static str {
     match word {
         "build" | "builder" | "buildx" => {
@@ -230,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_no_agent_is_told_the_way_out() {
+    fn an_unreachable_agent_error_suggests_skep_doctor() {
         let said =
             "Cannot connect to the Docker daemon at unix:///x. Is the docker daemon running?";
         let ours = with_way_out("skep", Exit::failure(said)).message;
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_what_only_docker_has_is_told_what_there_is() {
+    fn an_unknown_command_suggests_an_alternative() {
         let said = |word: &str| match no_such_command("skep", &[word.to_owned()]) {
             Err(exit) => exit.message,
             Ok(()) => String::new(),

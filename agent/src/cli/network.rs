@@ -279,7 +279,7 @@ fn prune(inv: &Invocation) -> Outcome {
     }
 }
 
-/// Removes unused networks; what went.
+/// Removes unused networks and returns the report text.
 pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> Outcome<String> {
     let answer = inv
         .client

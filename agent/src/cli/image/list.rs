@@ -37,7 +37,7 @@ pub(in crate::cli) const LISTING: Listing = Listing {
     ],
 };
 
-/// Prints what the node has, and says how many rows that was.
+/// Prints the node's images and returns the number of rows.
 pub(super) fn run(inv: &Invocation) -> Outcome<usize> {
     let flags = &inv.flags;
     let mut filters = Filters::parse(flags.list("filter"))?;
@@ -64,7 +64,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome<usize> {
     Ok(rows.len())
 }
 
-/// The rows of an image: one a name.
+/// Returns an image's rows, one per name.
 pub(in crate::cli) fn rows(
     image: &Value,
     truncate: bool,
