@@ -1,5 +1,5 @@
-//! Stories of the engine, and one node to tell them with: requests in, effects
-//! out, everything durable at once unless a story says otherwise.
+//! Engine tests and their single-node harness, which feeds in requests and collects effects. Writes
+//! are durable at once unless a test changes that.
 
 mod access;
 mod behind;
@@ -19,12 +19,12 @@ mod trouble;
 use super::*;
 use crate::journal::SEGMENT_BYTES;
 
-/// An engine whose disk is quick and whose clock is turned by hand.
+/// An engine with an instant in-memory disk and a manually advanced clock.
 struct Node {
     engine: Engine,
     now: Millis,
     consensus: Vec<u8>,
-    /// What its consensus log was before, the youngest first.
+    /// Previous Raft log files, newest first.
     older: Vec<Vec<u8>>,
     log: Vec<u8>,
     steps: Vec<Step>,
@@ -38,7 +38,7 @@ struct Node {
     trust: Option<Trust>,
     lock: Option<Lock>,
     rekeyed: Vec<LogKey>,
-    /// Its disk takes nothing any more.
+    /// Simulates a full disk: writes never complete.
     is_full: bool,
 }
 
@@ -99,7 +99,7 @@ impl Node {
         node
     }
 
-    /// The agent dies and starts again; the executor found this.
+    /// Simulates an agent crash and restart in which the executor reports `found`.
     fn restart(self, found: Vec<Observation>) -> Self {
         let recovered = Recovered {
             consensus: self.consensus,
@@ -221,7 +221,7 @@ impl Node {
         view.state().find_service(name).unwrap().clone()
     }
 
-    /// The tasks of the only service, newest first.
+    /// Returns the tasks of the only service, newest first.
     fn tasks(&self) -> Vec<Task> {
         self.engine.view().tasks()
     }
@@ -264,7 +264,7 @@ impl Node {
     }
 }
 
-/// A worker of the [`net::Net`], as others hear it.
+/// Returns the peer identity of a worker in [`net::Net`].
 fn worker(number: usize) -> Peer {
     let node = net::id(number);
     Peer {
@@ -305,12 +305,12 @@ fn refused(outcome: Result<Answer, Refusal>) -> (u16, String) {
     (refusal.kind.status(), refusal.message)
 }
 
-/// Has the managers take a snapshot every so many entries.
+/// Returns a request that sets the snapshot interval to `entries`.
 fn snapshots_every(entries: u64, cluster: &Cluster) -> Request {
     swarm_update(cluster, |spec| spec.raft.snapshot_interval = entries)
 }
 
-/// At a port of every node.
+/// Publishes an ingress port for the service.
 fn published(spec: &mut ServiceSpec) {
     let port = PortConfig {
         target_port: 80,
@@ -320,7 +320,7 @@ fn published(spec: &mut ServiceSpec) {
     spec.endpoint_spec.get_or_insert_default().ports = vec![port];
 }
 
-/// `swarm update`
+/// Returns the request for `swarm update`.
 fn swarm_update(cluster: &Cluster, change: impl FnOnce(&mut ClusterSpec)) -> Request {
     let mut spec = cluster.spec.clone();
     change(&mut spec);
@@ -333,7 +333,7 @@ fn swarm_update(cluster: &Cluster, change: impl FnOnce(&mut ClusterSpec)) -> Req
     }
 }
 
-/// As long as Docker's.
+/// Returns a container ID of Docker's length, derived from the task ID.
 fn container_of(task: &TaskId) -> ContainerId {
     ContainerId(format!("{:c<64}", task.as_str()))
 }

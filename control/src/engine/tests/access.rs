@@ -1,4 +1,4 @@
-//! What a lying worker and a demoted manager achieve under each worker access.
+//! Tests what a malicious worker and a demoted manager can do under each worker access level.
 
 use super::net::{Net, addr, id};
 use super::*;
@@ -31,7 +31,7 @@ fn create_bank(net: &mut Net) {
 }
 
 #[test]
-fn a_worker_attracts_the_traffic_of_other_tasks_only_with_full_access() {
+fn a_worker_can_hijack_the_traffic_of_other_tasks_only_with_full_access() {
     for access in [WorkerAccess::Full, WorkerAccess::Read, WorkerAccess::None] {
         let mut net = swarm_with(access, 1, 2);
         create_bank(&mut net);
@@ -85,7 +85,7 @@ fn a_demoted_manager_is_obeyed_only_with_full_access() {
         net.change_role(3, NodeRole::Worker).unwrap();
         net.run(15_000);
         assert_eq!(net.on(4), 1);
-        // Its old certificate still says that it is a manager.
+        // Its old certificate still has the manager role.
         let from = Peer {
             node: id(3),
             role: NodeRole::Manager,

@@ -1,4 +1,4 @@
-//! Stories of a fleet whose managers read different versions of their log.
+//! Tests with managers that support different Raft log format versions.
 
 use super::net::{Net, id};
 use super::*;
@@ -7,7 +7,7 @@ use crate::view::Reachability;
 const LATER: u16 = 3;
 
 impl Net {
-    /// Which version a node reads, and whether it says so.
+    /// Sets the newest format version that a node reads. If `says_so`, the node also announces it.
     fn reads(&mut self, number: usize, version: u16, says_so: bool) {
         let node = self.node(number);
         node.engine.reads = version;
@@ -17,7 +17,7 @@ impl Net {
         }
     }
 
-    /// Asks for a change that takes that version, by a label of a node.
+    /// Requests a change that needs format `version`, by setting a node label.
     fn change_of(&mut self, version: u16, label_on: usize) -> Result<Answer, Refusal> {
         let row = self.row(label_on);
         let mut spec = row.spec.clone();
@@ -29,7 +29,7 @@ impl Net {
         })
     }
 
-    /// Whether a node has the same tables as the leader.
+    /// Returns true if a node has the same cluster state as the leader.
     fn agrees(&mut self, number: usize) -> bool {
         let leader = self.leader();
         let tables = self.node(leader).engine.state.to_snapshot();
@@ -38,7 +38,7 @@ impl Net {
 }
 
 #[test]
-fn a_later_change_is_made_when_every_manager_reads_it() {
+fn a_newer_format_is_proposed_only_when_every_manager_reads_it() {
     let mut net = Net::of(3, 1);
     let leader = net.leader();
     let others: Vec<usize> = (1..=3).filter(|number| *number != leader).collect();
@@ -57,14 +57,14 @@ fn a_later_change_is_made_when_every_manager_reads_it() {
 }
 
 #[test]
-fn who_cannot_read_an_entry_stops_there_until_it_is_upgraded() {
+fn a_manager_stops_at_an_unreadable_entry_until_it_is_upgraded() {
     let mut net = Net::of(3, 1);
     net.create("web", 8);
     for number in 1..=3 {
         net.reads(number, LATER, true);
     }
     let behind = (1..=3).find(|number| *number != net.leader()).unwrap();
-    // Another binary was put back, and nobody has heard of it yet.
+    // Downgrade the manager without announcing it.
     net.reads(behind, 2, false);
     let before = net.on(behind);
     net.change_of(LATER, 4).unwrap();
@@ -79,7 +79,7 @@ fn who_cannot_read_an_entry_stops_there_until_it_is_upgraded() {
     net.run(1_000);
     assert!(net.on(behind) > before, "it runs what it is told");
 
-    // It is no better after a start, and keeps its log.
+    // After a restart it is still excluded, and its log is unchanged.
     let kept = net.node(behind).consensus.clone();
     net.cut(behind);
     net.power(behind);
@@ -87,7 +87,7 @@ fn who_cannot_read_an_entry_stops_there_until_it_is_upgraded() {
     net.is_left_out(behind, before);
     assert_eq!(net.node(behind).consensus, kept);
 
-    // The binary that reads it.
+    // Upgrade it to a binary that reads the entry.
     let node = net.node(behind);
     node.engine.reads = LATER;
     node.engine.locked = Some(kept);

@@ -1,9 +1,9 @@
-//! Secrets and configs, and the logins that travel as such.
+//! Tests of secrets, configs, and the registry logins that are stored like secrets.
 
 use super::*;
 
 #[test]
-fn secrets_and_configs_are_kept_for_those_who_run_with_them() {
+fn secrets_and_configs_are_validated_and_served_only_to_nodes_that_use_them() {
     let mut node = Node::swarm();
     let spec = |name: &str, data: &[u8]| {
         Box::new(FileSpec {
@@ -111,7 +111,7 @@ fn secrets_and_configs_are_kept_for_those_who_run_with_them() {
 }
 
 #[test]
-fn content_is_rotated_where_the_label_says_so() {
+fn content_can_be_rotated_only_with_the_rotate_label() {
     let mut node = Node::swarm();
     let config = FileKind::Config;
     let spec = |data: &[u8], rotates: &str| {
@@ -136,7 +136,8 @@ fn content_is_rotated_where_the_label_says_so() {
         })
     };
     let names = |spec: &mut ServiceSpec, file: &StoredFile| {
-        // Nothing is there to stop tasks here, and they would hold on to it.
+        // Use no replicas. Nothing stops tasks in this test, so they would keep the old version in
+        // use.
         spec.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
         spec.task_template.container_spec.configs = vec![ConfigReference {
             config_id: file.id.0.clone(),
@@ -178,7 +179,7 @@ fn content_is_rotated_where_the_label_says_so() {
     assert_eq!(node.service("other").revision, other);
     node.update("other", |_| {}).unwrap();
     assert_eq!(kept(&node), 2, "the service may go back to it");
-    // The next update forgets what was before the last one.
+    // Further updates drop the previous spec that refers to the old version.
     node.update("web", |spec| names(spec, &second)).unwrap();
     node.update("web", |spec| names(spec, &second)).unwrap();
     assert_eq!(kept(&node), 1, "nobody names it any more");
@@ -186,7 +187,7 @@ fn content_is_rotated_where_the_label_says_so() {
 }
 
 #[test]
-fn a_services_login_is_its_own_and_seen_by_nobody() {
+fn a_registry_login_is_private_to_its_service() {
     let mut node = Node::swarm();
     let spec = |name: &str| {
         let mut spec = ServiceSpec {
@@ -221,7 +222,7 @@ fn a_services_login_is_its_own_and_seen_by_nobody() {
     }];
     refused(node.ask(Request::ServiceCreate(thief)));
 
-    // An update without one leaves it; another one makes no tasks anew.
+    // An update without a login keeps the old one. A new login does not recreate the tasks.
     node.update("web", |_| {}).unwrap();
     assert_eq!(kept(&node).as_deref(), Some(&b"ann"[..]));
     let version = node.service("web").meta.version.index;

@@ -1,4 +1,4 @@
-//! Stories of managers whose disks are sealed.
+//! Tests of autolock and Raft log encryption.
 
 use super::net::Net;
 use super::*;
@@ -10,7 +10,7 @@ fn key(number: u8) -> LogKey {
     LogKey::new([number; 32])
 }
 
-/// `swarm update --autolock=…`, `unlock-key --rotate`.
+/// Returns the request for `swarm update --autolock=…` or `unlock-key --rotate`.
 fn autolock(cluster: &Cluster, locks: bool, rotates: bool) -> Request {
     let mut spec = cluster.spec.clone();
     spec.encryption_config.auto_lock_managers = locks;
@@ -30,7 +30,7 @@ impl Node {
         self.engine.view().state().lock().clone()
     }
 
-    /// What the edge has when the power goes now, with such keys.
+    /// Starts a new engine with `keys` from the current disk contents, as after a power loss.
     fn start_with(&self, keys: Option<LogKeys>) -> Result<Engine, Unreadable> {
         let member = Member {
             cluster: self.engine.view().cluster_id().unwrap().clone(),
@@ -53,7 +53,7 @@ impl Node {
         Engine::new(self.now, WallTime(1), config, recovered)
     }
 
-    /// The same, going on.
+    /// Returns this node restarted without keys, and therefore locked.
     fn locked(&self) -> Self {
         let engine = self.start_with(None).unwrap();
         let mut node = Self::new();
@@ -67,7 +67,7 @@ impl Node {
 }
 
 #[test]
-fn the_unlock_key_comes_goes_and_changes_with_the_tables() {
+fn the_unlock_key_follows_the_autolock_setting_and_rotation() {
     let mut node = Node::swarm();
     let open = Lock {
         key: None,
@@ -93,9 +93,9 @@ fn the_unlock_key_comes_goes_and_changes_with_the_tables() {
 }
 
 #[test]
-fn a_swarm_may_begin_locked() {
+fn swarm_init_can_enable_autolock() {
     let mut node = Node::new();
-    // As in Docker, the spec says so, and this alone does not.
+    // As in Docker, only the spec enables autolock. This flag alone does not.
     let mut init = SwarmInit {
         auto_lock_managers: true,
         ..SwarmInit::default()
@@ -112,14 +112,14 @@ fn a_swarm_may_begin_locked() {
 }
 
 #[test]
-fn the_log_is_written_anew_under_another_data_key() {
+fn the_log_is_rewritten_under_a_new_data_key() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let changing = LogKeys {
         now: key(8),
         before: vec![key(7)],
     };
-    // The edge has the next key, and the power goes before the log has it.
+    // Power is lost after the agent has stored the new key but before the log is re-encrypted.
     let mut before = node.start_with(Some(changing.clone())).unwrap();
     let effects = before.step(node.now, WallTime(1), Input::Wake);
     let only = &effects.writes[..];
@@ -139,7 +139,7 @@ fn the_log_is_written_anew_under_another_data_key() {
     }
     let old = node.start_with(Some(key(7).into())).err();
     assert!(matches!(old, Some(Unreadable::WrongKey(_))), "{old:?}");
-    // Nothing is rewritten when nothing is older.
+    // Nothing is rewritten when no record uses an older key.
     assert_eq!(node.rekeyed, [key(8)]);
 }
 
@@ -198,14 +198,14 @@ fn a_locked_manager_keeps_its_log_and_its_tasks() {
 }
 
 #[test]
-fn who_lost_the_key_may_leave_by_force() {
+fn a_locked_manager_can_leave_by_force() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let mut locked = node.locked();
     locked.ask(Request::SwarmLeave { force: true }).unwrap();
     assert!(!locked.engine.is_locked() && !locked.engine.view().is_member());
     assert!(locked.consensus.is_empty(), "nobody can read it");
-    // The edge has made other keys.
+    // The agent has generated new keys.
     locked.engine.unlock(&key(3).into()).unwrap();
     locked.input(Input::Wake);
     locked.ask(Request::SwarmInit(Box::default())).unwrap();
@@ -215,7 +215,7 @@ fn who_lost_the_key_may_leave_by_force() {
 }
 
 #[test]
-fn whoever_becomes_a_manager_seals_and_unseals() {
+fn autolock_applies_on_promotion_and_ends_on_demotion() {
     let mut net = Net::of(2, 1);
     let leader = net.leader();
     let cluster = net.node(leader).engine.view().cluster().unwrap().clone();

@@ -1,10 +1,10 @@
-//! What is durable when, and what is read back.
+//! Tests of when state becomes durable and how it is recovered.
 
 use super::net::Net;
 use super::*;
 
 #[test]
-fn an_answer_waits_for_the_disk() {
+fn a_response_waits_until_the_write_is_durable() {
     let mut engine = Engine::new(Millis(0), WallTime(1), config(1), Recovered::default()).unwrap();
     let request = Request::SwarmInit(Box::default());
     let ticket = Ticket(1);
@@ -43,9 +43,9 @@ fn the_log_is_compacted_and_reads_back() {
     assert_eq!(again.engine.view().state().version(), version);
 }
 
-/// A card that forgets a bit is to stop no board.
+/// A flipped bit on disk must not stop a node.
 #[test]
-fn a_manager_whose_logs_are_damaged_is_told_again() {
+fn a_manager_with_damaged_logs_recovers_from_the_others() {
     for share in [0, 1] {
         let mut net = Net::of(3, 0);
         net.create("web", 3);
@@ -53,7 +53,7 @@ fn a_manager_whose_logs_are_damaged_is_told_again() {
         let (mut consensus, mut log) = net.card(2);
         for file in [&mut consensus, &mut log] {
             let used = file.iter().rposition(|byte| *byte != 0).unwrap();
-            // In the first record, or in the middle.
+            // Corrupt the first record or the middle of the file.
             file[(used * share / 2).max(40)] ^= 1;
         }
         net.cut(2);
@@ -70,9 +70,9 @@ fn a_manager_whose_logs_are_damaged_is_told_again() {
     }
 }
 
-/// Neither leads without the other, so each must know by itself that there is one.
+/// Neither can become leader without the other, so each must know locally that the other exists.
 #[test]
-fn each_of_two_managers_is_told_again() {
+fn either_of_two_managers_recovers_a_damaged_log_from_the_other() {
     for number in [1, 2] {
         let mut net = Net::of(2, 0);
         let (mut consensus, log) = net.card(number);
@@ -88,7 +88,7 @@ fn each_of_two_managers_is_told_again() {
 }
 
 #[test]
-fn who_is_left_as_the_only_manager_leaves_its_damaged_log_as_it_is() {
+fn the_last_remaining_manager_leaves_its_damaged_log_untouched() {
     let mut net = Net::of(2, 0);
     net.change_role(2, NodeRole::Worker).unwrap();
     net.run(5_000);
@@ -102,7 +102,7 @@ fn who_is_left_as_the_only_manager_leaves_its_damaged_log_as_it_is() {
 }
 
 #[test]
-fn the_only_manager_leads_no_more_without_its_log_and_leaves_it_as_it_is() {
+fn a_sole_manager_with_a_damaged_log_keeps_it_and_does_not_become_leader() {
     let mut net = Net::of(1, 1);
     net.create("web", 2);
     net.run(1_000);
@@ -129,7 +129,7 @@ fn the_only_manager_leads_no_more_without_its_log_and_leaves_it_as_it_is() {
 }
 
 #[test]
-fn the_only_manager_goes_on_with_what_is_before_the_damage() {
+fn a_sole_manager_recovers_from_a_truncated_log() {
     let mut net = Net::of(1, 1);
     for name in ["one", "two"] {
         net.create(name, 2);
@@ -145,9 +145,9 @@ fn the_only_manager_goes_on_with_what_is_before_the_damage() {
     assert_eq!((net.leader(), net.running("one")), (1, 2));
 }
 
-/// `swarm update --max-snapshots 2`
+/// Uses the old logs that `swarm update --max-snapshots 2` keeps.
 #[test]
-fn the_only_manager_goes_on_from_an_older_log() {
+fn a_sole_manager_recovers_from_an_older_log() {
     let mut net = Net::of(1, 1);
     let cluster = net.node(1).engine.view().cluster().unwrap().clone();
     let keeps = swarm_update(&cluster, |spec| {
@@ -173,7 +173,7 @@ fn the_only_manager_goes_on_from_an_older_log() {
     assert!(state.find_service("more29").is_err());
 }
 
-/// Where the frames of a log begin.
+/// Returns the offsets of a log's frames.
 fn frames(log: &[u8]) -> Vec<usize> {
     let places = (0..log.len()).step_by(8);
     places
@@ -182,7 +182,7 @@ fn frames(log: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn who_left_runs_nothing_that_a_damaged_log_tells_of() {
+fn a_node_that_left_starts_no_task_from_a_damaged_log() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let task = node.newest();
@@ -198,9 +198,9 @@ fn who_left_runs_nothing_that_a_damaged_log_tells_of() {
     assert!(!steps.contains(&"prepare".to_owned()), "{steps:?}");
 }
 
-/// It may be from before another authority, or who was removed is back since.
+/// The readable part may predate a CA rotation or the return of a removed node.
 #[test]
-fn whom_to_trust_is_not_taken_from_a_damaged_log() {
+fn trust_configuration_is_not_taken_from_a_damaged_log() {
     let mut net = Net::of(1, 1);
     for name in ["one", "two", "three"] {
         net.create(name, 2);
@@ -221,7 +221,7 @@ fn whom_to_trust_is_not_taken_from_a_damaged_log() {
 }
 
 #[test]
-fn a_log_shows_nothing_and_opens_with_its_key_only() {
+fn the_raft_log_is_encrypted_and_opens_only_with_its_key() {
     let mut node = Node::swarm();
     node.create("very-secret-name", |_| {});
     let shows = |bytes: &[u8]| bytes.windows(16).any(|of| of == b"very-secret-name");
@@ -241,7 +241,7 @@ fn a_log_shows_nothing_and_opens_with_its_key_only() {
 }
 
 #[test]
-fn an_end_is_told_when_it_is_durable() {
+fn a_task_exit_is_reported_only_once_it_is_durable() {
     let mut net = Net::of(1, 1);
     net.create("web", 2);
     net.run(2_000);

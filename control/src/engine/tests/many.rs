@@ -1,4 +1,4 @@
-//! Stories of several nodes.
+//! Tests with several nodes.
 
 use super::net::{Net, id};
 use super::*;
@@ -39,7 +39,7 @@ fn nodes_join_by_token_and_replicas_spread() {
 }
 
 #[test]
-fn without_gossip_connections_say_who_is_there() {
+fn without_gossip_connections_determine_liveness() {
     let mut net = Net::silent(1, 2);
     net.create("web", 6);
     net.run(1_000);
@@ -52,7 +52,7 @@ fn without_gossip_connections_say_who_is_there() {
 }
 
 #[test]
-fn who_joined_and_knows_all_is_told_nothing_more() {
+fn up_to_date_nodes_schedule_no_wakeups() {
     let mut net = Net::silent(1, 2);
     net.run(1_000);
     let due = [1, 2, 3].map(|number| net.node(number).wake_at);
@@ -84,7 +84,7 @@ fn a_wrong_token_is_refused_with_its_reason() {
 }
 
 #[test]
-fn certificates_hold_for_as_long_as_the_operator_wants() {
+fn certificates_use_the_configured_expiry() {
     let mut net = Net::of(1, 1);
     let cluster = net.node(1).engine.view().cluster().unwrap().clone();
     let life = 7200 * SECOND;
@@ -112,7 +112,7 @@ fn a_lost_nodes_tasks_run_elsewhere_and_not_twice_when_it_is_back() {
 }
 
 #[test]
-fn a_worker_without_managers_runs_what_it_was_told() {
+fn a_worker_restarts_its_assignments_without_managers() {
     let mut net = Net::of(1, 1);
     net.create("web", 2);
     net.run(1_000);
@@ -136,7 +136,7 @@ fn a_worker_without_managers_runs_what_it_was_told() {
 }
 
 #[test]
-fn a_worker_that_starts_finds_the_leader_whichever_it_is() {
+fn a_restarted_worker_finds_the_current_leader() {
     let mut net = Net::of(3, 1);
     for gone in 1..=2 {
         net.cut(gone);
@@ -144,7 +144,7 @@ fn a_worker_that_starts_finds_the_leader_whichever_it_is() {
         net.power(gone);
         net.run(5_000);
         let leader = net.leader();
-        // Nothing changes that it would have to be told of.
+        // Nothing changes that would make the leader send it an update.
         net.cut(4);
         net.run(1_000);
         net.power(4);
@@ -155,7 +155,7 @@ fn a_worker_that_starts_finds_the_leader_whichever_it_is() {
 }
 
 #[test]
-fn managers_join_and_one_leads() {
+fn managers_join_and_only_the_leader_serves_requests() {
     let mut net = Net::of(3, 2);
     assert_eq!(net.managers(), [1, 2, 3]);
     assert_eq!(net.leader(), 1);
@@ -173,7 +173,7 @@ fn managers_join_and_one_leads() {
 }
 
 #[test]
-fn a_lost_leader_is_followed_by_another_that_plans() {
+fn a_new_leader_takes_over_planning_when_the_leader_fails() {
     let mut net = Net::of(3, 1);
     net.create("web", 4);
     net.run(1_000);
@@ -197,7 +197,7 @@ fn a_lost_leader_is_followed_by_another_that_plans() {
 }
 
 #[test]
-fn every_manager_tells_once_who_is_gone_who_is_back_and_who_leads() {
+fn every_manager_emits_one_event_per_node_state_or_leader_change() {
     let mut net = Net::of(3, 1);
     net.run(15_000);
     for number in 1..=3 {
@@ -226,7 +226,7 @@ fn every_manager_tells_once_who_is_gone_who_is_back_and_who_leads() {
 }
 
 #[test]
-fn a_manager_that_was_cut_off_tells_nothing_of_the_others() {
+fn an_isolated_manager_emits_no_events_about_other_nodes() {
     let mut net = Net::of(3, 1);
     net.run(15_000);
     let other = net.leader() % 3 + 1;
@@ -241,7 +241,7 @@ fn a_manager_that_was_cut_off_tells_nothing_of_the_others() {
 }
 
 #[test]
-fn without_a_majority_everything_says_so_and_one_survivor_goes_on_by_force() {
+fn without_a_quorum_requests_fail_and_a_survivor_can_force_a_new_cluster() {
     let mut net = Net::of(3, 1);
     net.create("web", 4);
     net.run(1_000);
@@ -272,7 +272,7 @@ fn without_a_majority_everything_says_so_and_one_survivor_goes_on_by_force() {
     assert_eq!(net.spread().iter().sum::<usize>(), 4);
 }
 
-/// A manager and two workers, with a task of a global service on each.
+/// Returns a manager and two workers, each with a task of a global service.
 fn agents() -> Net {
     let mut net = Net::of(1, 2);
     net.create_with("agent", 0, |spec| {
@@ -284,7 +284,7 @@ fn agents() -> Net {
 }
 
 #[test]
-fn a_global_task_whose_node_is_gone_does_not_count_and_goes_on_when_it_is_back() {
+fn a_global_task_on_a_down_node_is_not_counted_and_resumes_on_return() {
     let mut net = agents();
     let look = |net: &mut Net| {
         let view = net.node(1).engine.view();
@@ -308,9 +308,9 @@ fn a_global_task_whose_node_is_gone_does_not_count_and_goes_on_when_it_is_back()
     assert_eq!(look(&mut net), before, "the same task runs on");
 }
 
-/// It forgot which attempts it made, and those are over in everyone's eyes.
+/// The node has lost its attempt history, and the cluster considers those attempts finished.
 #[test]
-fn who_leaves_and_joins_again_gets_another_global_task() {
+fn a_node_that_leaves_and_rejoins_gets_a_new_global_task() {
     let mut net = agents();
     let there = |net: &mut Net| {
         let mut tasks = net.node(1).engine.view().tasks();
@@ -327,7 +327,7 @@ fn who_leaves_and_joins_again_gets_another_global_task() {
     assert_ne!(before, after, "the same attempt runs again");
 }
 
-/// It has heard neither of the next leader nor of what is wanted since.
+/// The isolated leader knows neither of its successor nor of later changes.
 #[test]
 fn a_leader_that_is_cut_off_confirms_no_read() {
     let mut net = Net::of(3, 0);
@@ -363,7 +363,7 @@ fn a_removed_node_is_cut_off_and_may_join_again() {
 }
 
 #[test]
-fn who_hears_late_that_it_was_removed_stops_for_good() {
+fn a_node_that_learns_of_its_removal_late_stops_its_tasks_permanently() {
     let mut net = Net::of(1, 2);
     net.create("web", 6);
     net.run(1_000);
@@ -380,7 +380,7 @@ fn who_hears_late_that_it_was_removed_stops_for_good() {
     assert_eq!(net.spread(), [3, 3, 0]);
     let refused = net.ask_at(3, Request::Barrier).unwrap_err();
     assert!(refused.message.starts_with("This node was removed"));
-    // Also where no manager is in reach.
+    // The tasks also stay stopped after a restart with no reachable manager.
     net.cut(1);
     net.cut(3);
     net.power(3);
@@ -399,7 +399,7 @@ fn who_hears_late_that_it_was_removed_stops_for_good() {
 }
 
 #[test]
-fn after_a_power_cut_of_all_everything_is_back_once() {
+fn every_task_runs_exactly_once_after_a_cluster_wide_power_loss() {
     let mut net = Net::of(3, 2);
     net.create("web", 10);
     net.run(1_000);
@@ -423,7 +423,7 @@ fn after_a_power_cut_of_all_everything_is_back_once() {
 }
 
 #[test]
-fn nobody_writes_while_nothing_changes() {
+fn an_idle_cluster_writes_nothing() {
     let mut net = Net::of(3, 2);
     net.create("web", 5);
     net.run(5_000);
@@ -441,7 +441,7 @@ fn nobody_writes_while_nothing_changes() {
 }
 
 #[test]
-fn restarts_count_on_under_another_leader() {
+fn restart_counts_survive_a_leader_change() {
     let mut net = Net::of(3, 0);
     net.create_with("job", 1, |spec| {
         spec.task_template.restart_policy = Some(RestartPolicy {
@@ -466,7 +466,7 @@ fn restarts_count_on_under_another_leader() {
 }
 
 #[test]
-fn a_node_that_moves_is_found_again() {
+fn a_node_address_change_reaches_all_managers() {
     let mut net = Net::of(3, 1);
     let addr = std::net::SocketAddr::from(([198, 51, 100, 4], 2377));
     net.node(4).input(Input::Moved(addr));
@@ -480,7 +480,7 @@ fn a_node_that_moves_is_found_again() {
 }
 
 #[test]
-fn what_is_told_late_is_not_heard() {
+fn an_outdated_bulletin_is_ignored() {
     let mut net = Net::of(1, 1);
     let worker = net.node(2);
     let told = worker.engine.bulletin.clone().unwrap();
@@ -506,7 +506,7 @@ fn what_is_told_late_is_not_heard() {
 }
 
 #[test]
-fn who_is_told_twice_to_leave_answers_twice() {
+fn two_concurrent_leave_requests_both_get_a_response() {
     let mut net = Net::of(3, 0);
     let node = net.node(2);
     let tickets = [Ticket(901), Ticket(902)];
@@ -521,7 +521,7 @@ fn who_is_told_twice_to_leave_answers_twice() {
 }
 
 #[test]
-fn two_managers_become_one_whichever_leads() {
+fn either_of_two_managers_can_be_demoted() {
     for leaves in [false, true] {
         let mut net = Net::of(2, 0);
         let leader = net.leader();
@@ -540,7 +540,7 @@ fn two_managers_become_one_whichever_leads() {
 }
 
 #[test]
-fn the_leader_hears_what_tasks_use_and_scales_by_it() {
+fn the_leader_autoscales_by_reported_task_usage() {
     let mut net = Net::of(1, 2);
     let label = |(word, value): (&str, &str)| (format!("{AUTOSCALE_PREFIX}{word}"), value.into());
     let labels = [("min", "2"), ("max", "5"), ("cpu", "50")].map(label);
@@ -553,7 +553,7 @@ fn the_leader_hears_what_tasks_use_and_scales_by_it() {
     let measured = leader.lead().unwrap().usage.keys();
     let mut measured = measured.map(|id| &leader.state.assignment(id).unwrap().service);
     assert!(measured.all(|of| *of == service.id), "no other is");
-    // Whoever deploys it again has two in the file.
+    // A redeployment still specifies two replicas.
     let mut spec = service.spec;
     spec.set_replicas(2);
     let update = Request::ServiceUpdate {
@@ -571,8 +571,7 @@ fn the_leader_hears_what_tasks_use_and_scales_by_it() {
 }
 
 impl Net {
-    /// What events of a manager say of nodes since it was asked last, as
-    /// `n4 state.new=down`.
+    /// Takes a manager's node events since the last call, formatted as `n4 state.new=down`.
     fn told_of_nodes(&mut self, number: usize) -> Vec<String> {
         let events = std::mem::take(&mut self.node(number).events).into_iter();
         let lines = events.map(|event| {
@@ -581,7 +580,7 @@ impl Net {
             let news = news.map(|(what, value)| format!(" {what}={value}"));
             event.id + &news.collect::<String>()
         });
-        // The rest is of the tables alone.
+        // Events without such attributes only reflect changes of the cluster state.
         lines.filter(|line| line.contains(' ')).collect()
     }
 }

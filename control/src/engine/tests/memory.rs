@@ -1,12 +1,12 @@
-//! What a node holds of the others, counted: every byte that is given back
-//! when its engine is dropped.
+//! Measures the memory that a node uses for other nodes, by counting the bytes freed when its
+//! engine is dropped.
 
 use super::net::Net;
 use super::*;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// The system's memory, with what each thread has of it.
+/// Wraps the system allocator and counts allocated bytes per thread.
 struct Counted;
 
 #[global_allocator]
@@ -17,15 +17,15 @@ thread_local! {
 }
 
 fn count(bytes: isize) {
-    // No thread that ends is measured.
+    // Ignore threads that are shutting down.
     let _ = HELD.try_with(|held| held.set(held.get() + bytes));
 }
 
-// SAFETY: the system's allocator does it all.
+// SAFETY: every call is forwarded to the system allocator.
 unsafe impl GlobalAlloc for Counted {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
-        // SAFETY: the caller keeps the contract, which is the same.
+        // SAFETY: the caller upholds the same contract that `System` requires.
         unsafe { System.alloc(layout) }
     }
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
@@ -35,10 +35,11 @@ unsafe impl GlobalAlloc for Counted {
     }
 }
 
-/// Tasks on each node but the one that is measured.
+/// Average number of tasks per node, excluding the measured node.
 const TASKS: usize = 20;
 
-/// What a worker holds that has no task, or one on the network of all others'.
+/// Returns the bytes that a worker's engine holds. With `has_part` the worker runs one task on the
+/// network of all other tasks, otherwise none.
 fn held(others: usize, has_part: bool) -> isize {
     let mut net = Net::of(1, others);
     let mut network = NetworkSpec {
@@ -82,23 +83,23 @@ fn held(others: usize, has_part: bool) -> isize {
     before - HELD.get()
 }
 
-/// What another node and its tasks add to so many.
+/// Returns the bytes that each further node and its tasks add to a cluster with `others` workers.
 fn each(others: usize, has_part: bool) -> isize {
     (held(2 * others, has_part) - held(others, has_part)) / others as isize
 }
 
-/// As signed, a task has some 170 bytes, and some 700 when it is read and has
-/// a way that leads to it.
+/// A task takes about 170 bytes in a signed gossip record, and about 700 once it is decoded and has
+/// a route.
 #[test]
-fn a_node_holds_little_of_what_is_none_of_its_business() {
+fn memory_per_remote_task_is_small_unless_a_network_is_shared() {
     let (apart, together) = (each(4, false), each(4, true));
     assert!(apart <= 280 * TASKS as isize, "{apart} bytes a node");
     assert!(together <= 800 * TASKS as isize, "{together} bytes a node");
 }
 
-/// Nothing is kept for each pair of nodes, or for each node and task.
+/// No state is kept per pair of nodes, or per combination of node and task.
 #[test]
-fn a_node_costs_another_no_more_in_a_larger_cluster() {
+fn memory_per_node_does_not_grow_with_cluster_size() {
     let (few, many) = (each(4, false), each(16, false));
     assert!(many <= few + few / 4, "{few} bytes a node, then {many}");
 }

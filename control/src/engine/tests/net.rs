@@ -1,16 +1,16 @@
-//! Several engines on a tiny network: what they send arrives a millisecond
-//! later, unless a board is off. Executors do as they are told at once.
+//! Simulates several engines on a network. Messages arrive after 1 ms unless a node is off, and
+//! executors complete their steps at once.
 
 use super::*;
 use std::net::{IpAddr, SocketAddr};
 
-/// A board of the network; `None` while its power is off.
+/// A simulated host. `node` is `None` while it is powered off.
 struct Board {
     node: Option<Node>,
     member: Option<Member>,
     consensus: Vec<u8>,
     log: Vec<u8>,
-    /// Tasks whose process is there, by the board and not by its agent.
+    /// Tasks with a running process. They survive an agent restart.
     running: BTreeSet<TaskId>,
     links: BTreeSet<NodeId>,
     starts: u8,
@@ -21,17 +21,16 @@ pub(super) struct Net {
     now: Millis,
     flying: VecDeque<(NodeId, Contact, Packet)>,
     gossips: bool,
-    /// Boards whose cable is out.
+    /// Nodes that are disconnected from the network.
     isolated: BTreeSet<NodeId>,
-    /// Ways that are cut, from and to.
+    /// Blocked links, as (sender, recipient).
     parted: BTreeSet<(NodeId, NodeId)>,
 }
 
-/// Boards from this number on have a copy of the card of the board with a
-/// hundred less: the same disk, and the same key.
+/// Node `COPY + n` is a clone of node `n`, with the same disk contents and key.
 pub(super) const COPY: usize = 100;
 
-/// Everybody believes everybody, who says whose key it is.
+/// Fake keys: the signature is a checksum and the public key is the node ID.
 struct TestKeys(NodeId);
 
 impl Keys for TestKeys {
@@ -59,7 +58,7 @@ fn number(board: &NodeId) -> usize {
     board.as_str()[1..].parse().unwrap()
 }
 
-/// The node that a board is, by its key.
+/// Returns the node ID that belongs to a host's key. A clone has the original's.
 fn key_of(board: &NodeId) -> NodeId {
     id(number(board) % COPY)
 }
@@ -68,7 +67,7 @@ pub(super) fn addr(board: &NodeId) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, number(board) as u8], 2377))
 }
 
-/// The board at an address, on whatever net: only the last part counts.
+/// Returns the host at an address. Only the last octet matters.
 fn at(addr: SocketAddr) -> NodeId {
     match addr.ip() {
         IpAddr::V4(ip) => id(ip.octets()[3].into()),
@@ -77,7 +76,7 @@ fn at(addr: SocketAddr) -> NodeId {
 }
 
 impl Net {
-    /// Node `n1`, which made the cluster.
+    /// Returns a cluster of the single node `n1`.
     pub(super) fn new() -> Self {
         Self::begin(true)
     }
@@ -116,12 +115,12 @@ impl Net {
         net
     }
 
-    /// A cluster of `managers` and then `workers`.
+    /// Returns a cluster in which the managers are numbered first, then the workers.
     pub(super) fn of(managers: usize, workers: usize) -> Self {
         Self::begin(true).with(managers, workers)
     }
 
-    /// The same without gossip: connections say who is there.
+    /// Like `of`, but without gossip, so that connections determine liveness.
     pub(super) fn silent(managers: usize, workers: usize) -> Self {
         Self::begin(false).with(managers, workers)
     }
@@ -171,7 +170,7 @@ impl Net {
         board.node = Some(node);
     }
 
-    /// Board `number` asks the leader to be let in.
+    /// Joins node `number` through the leader, with the token for `role`.
     pub(super) fn join(&mut self, number: usize, role: NodeRole) -> Result<Joined, Refusal> {
         let leader = self.leader();
         let cluster = self.node(leader).engine.view().cluster().unwrap().clone();
@@ -215,7 +214,7 @@ impl Net {
         Ok(*joined)
     }
 
-    /// A node asks for another certificate.
+    /// Requests a certificate renewal for a node.
     pub(super) fn renew(&mut self, number: usize) -> Result<Answer, Refusal> {
         self.ask(Request::NodeJoin(Box::new(NodeJoin {
             token: None,
@@ -227,7 +226,7 @@ impl Net {
         })))
     }
 
-    /// The power of a board goes.
+    /// Cuts a node's power.
     pub(super) fn cut(&mut self, number: usize) {
         let board = self.board(number);
         if let Some(node) = board.node.take() {
@@ -239,7 +238,7 @@ impl Net {
         self.unlink(&id(number));
     }
 
-    /// Its agent starts again, and what it ran runs on.
+    /// Restarts a node's agent. Its tasks keep running.
     pub(super) fn restart(&mut self, number: usize) {
         let running = self.board(number).running.clone();
         self.cut(number);
@@ -257,7 +256,7 @@ impl Net {
         }
     }
 
-    /// The cable of a board is pulled: what was under way is lost.
+    /// Disconnects a node from the network. Messages in flight are lost.
     pub(super) fn isolate(&mut self, number: usize) {
         self.isolated.insert(id(number));
         self.unlink(&id(number));
@@ -272,7 +271,7 @@ impl Net {
         self.isolated.remove(&id(number));
     }
 
-    /// Two boards do not hear each other any more; the others hear both.
+    /// Blocks traffic between two nodes. All others still reach both.
     pub(super) fn part(&mut self, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
             self.parted.insert((id(from), id(to)));
@@ -286,19 +285,19 @@ impl Net {
         self.parted.clear();
     }
 
-    /// What is on a board's card: the managers' log, and the node's.
+    /// Returns a node's disk contents: the Raft log and the node log.
     pub(super) fn card(&mut self, number: usize) -> (Vec<u8>, Vec<u8>) {
         let node = self.node(number);
         (node.consensus.clone(), node.log.clone())
     }
 
-    /// A board that is off gets another card.
+    /// Replaces the disk contents of a powered-off node.
     pub(super) fn insert(&mut self, number: usize, (consensus, log): (Vec<u8>, Vec<u8>)) {
         let board = self.board(number);
         (board.consensus, board.log) = (consensus, log);
     }
 
-    /// Starts another board with a copy of a board's card.
+    /// Starts a clone of a node from a copy of its disk.
     pub(super) fn copy(&mut self, number: usize) {
         let (consensus, log) = self.card(number);
         let copy = id(number + COPY);
@@ -317,7 +316,7 @@ impl Net {
         self.plug(number + COPY, false);
     }
 
-    /// Somebody left the cluster on it, or gave it a new card with its key.
+    /// Discards all state of a node except its key, as after a leave or a disk replacement.
     pub(super) fn wipe(&mut self, number: usize) {
         self.boards.remove(&id(number));
     }
@@ -337,7 +336,7 @@ impl Net {
         on.map(|(id, _)| number(id)).collect()
     }
 
-    /// The only leader among those that are connected.
+    /// Returns the only leader among the connected nodes.
     pub(super) fn leader(&mut self) -> usize {
         let mut leaders = self.leaders();
         let leader = leaders.pop().expect("a leader");
@@ -352,7 +351,7 @@ impl Net {
         numbers
     }
 
-    /// Asks the leader.
+    /// Sends a request to the leader and waits for the response.
     pub(super) fn ask(&mut self, request: Request) -> Result<Answer, Refusal> {
         let leader = self.leader();
         self.ask_at(leader, request)
@@ -372,7 +371,7 @@ impl Net {
         panic!("no answer within ten seconds");
     }
 
-    /// Lets `millis` pass.
+    /// Advances the simulation by `millis`.
     pub(super) fn run(&mut self, millis: u64) {
         let until = self.now.plus(millis);
         while self.now < until {
@@ -428,8 +427,8 @@ impl Net {
         }
     }
 
-    /// What was sent in the last millisecond arrives; what is sent meanwhile
-    /// waits for the next.
+    /// Delivers the messages sent in the last millisecond. Messages sent meanwhile wait for the
+    /// next one.
     fn deliver(&mut self) {
         for (from, to, packet) in std::mem::take(&mut self.flying) {
             let Some(member) = self.boards[&from].member.clone() else {
@@ -440,7 +439,7 @@ impl Net {
                 role: member.role,
                 addr: addr(&from),
             };
-            // Whoever dials asks for a key, not for an address.
+            // The sender connects to a node's key, not just to an address.
             let wanted = to.node;
             let to = at(to.addr);
             let is_cut = self.isolated.contains(&from)
@@ -496,7 +495,7 @@ impl Net {
         }
     }
 
-    /// The edge fetches the certificate that the node is to have.
+    /// Simulates the agent fetching a certificate for the node's new role.
     fn certify(&mut self, number: usize) {
         let Some(trust) = &self.node(number).trust else {
             return;
@@ -509,7 +508,7 @@ impl Net {
         }
     }
 
-    /// Creates a service of so many replicas.
+    /// Creates a replicated service.
     pub(super) fn create(&mut self, name: &str, replicas: u64) {
         self.create_with(name, replicas, |_| {});
     }
@@ -534,7 +533,7 @@ impl Net {
             .unwrap();
     }
 
-    /// How many tasks of a service run, as the leader knows.
+    /// Returns the number of running tasks of a service, as known to the leader.
     pub(super) fn running(&mut self, name: &str) -> u64 {
         let leader = self.leader();
         let view = self.node(leader).engine.view();
@@ -542,12 +541,12 @@ impl Net {
             .running
     }
 
-    /// How many tasks run on one board.
+    /// Returns the number of running tasks on one node.
     pub(super) fn on(&mut self, number: usize) -> usize {
         self.board(number).running.len()
     }
 
-    /// How many tasks run on each board.
+    /// Returns the number of running tasks on each node.
     pub(super) fn spread(&self) -> Vec<usize> {
         self.boards
             .values()
@@ -557,14 +556,14 @@ impl Net {
 }
 
 impl Net {
-    /// What the tables of the leader say of a node.
+    /// Returns a node's entry in the leader's cluster state.
     pub(super) fn row(&mut self, number: usize) -> crate::model::Node {
         let leader = self.leader();
         let view = self.node(leader).engine.view();
         view.state().node(&id(number)).unwrap().clone()
     }
 
-    /// Promotes or demotes.
+    /// Promotes or demotes a node.
     pub(super) fn change_role(&mut self, number: usize, role: NodeRole) -> Result<Answer, Refusal> {
         let row = self.row(number);
         let mut spec = row.spec.clone();
@@ -576,7 +575,7 @@ impl Net {
         })
     }
 
-    /// Who votes, as every manager that is on sees it.
+    /// Returns the running nodes that consider themselves managers.
     pub(super) fn managers(&mut self) -> Vec<usize> {
         let mut numbers = self.numbers();
         numbers.retain(|number| self.node(*number).engine.view().is_manager());
@@ -585,7 +584,8 @@ impl Net {
 }
 
 impl Net {
-    /// The only task on a board ends with that code. Returns whether another one runs soon.
+    /// Exits the only task on a node with `code`. Returns true if another one runs there 300 ms
+    /// later.
     pub(super) fn end_one(&mut self, number: usize, code: i64) -> bool {
         let board = self.board(number);
         let task = board.running.pop_first().expect("a task");
