@@ -1,5 +1,4 @@
-//! What Swarm never had: services that scale by themselves, wait for others, or
-//! run when it is time.
+//! Tests of features that Swarm lacks: autoscaling, service dependencies and scheduled jobs.
 
 use super::*;
 
@@ -12,7 +11,7 @@ fn labels(all: &[(&str, &str)]) -> Labels {
 }
 
 impl Stage {
-    /// Each live task uses so many percent of a core.
+    /// Sets each live task's CPU usage, in percent of a core.
     fn burn(&mut self, name: &str, cpu: u64) {
         let ids: Vec<AssignmentId> = self.live(name).iter().map(|of| of.id.clone()).collect();
         for id in ids {
@@ -21,7 +20,7 @@ impl Stage {
         }
     }
 
-    /// So many seconds go by on this node's clock, and on the wall another number.
+    /// Advances the monotonic clock by `seconds` and the wall clock by `on_the_wall` seconds.
     fn pass_time(&mut self, seconds: u64, on_the_wall: i64) {
         self.now = self.now.plus(seconds * 1000);
         self.wall.0 += on_the_wall * SECOND;
@@ -29,11 +28,11 @@ impl Stage {
 }
 
 #[test]
-fn replicas_follow_what_tasks_use_and_the_status_says_why() {
+fn replicas_follow_cpu_usage_and_the_status_gives_the_reason() {
     let mut stage = Stage::new(3);
     stage.create("web", 2, |spec| {
         spec.labels = labels(&[("autoscale.max", "5"), ("autoscale.cpu", "50")]);
-        // Half a core: a quarter of one is on target.
+        // With half a core reserved, the target is a quarter of a core.
         spec.task_template.resources = reserve(|of| of.nano_cpus = SECOND / 2);
     });
     stage.settle();
@@ -73,7 +72,7 @@ fn replicas_follow_what_tasks_use_and_the_status_says_why() {
         said(&stage)
     );
 
-    // What an update came to is still to be read, and the update changes no scale.
+    // Raising the minimum scales up, and the status gives the reason.
     stage.update("web", |spec| {
         spec.labels.extend(labels(&[("autoscale.min", "3")]))
     });
@@ -87,7 +86,7 @@ fn replicas_follow_what_tasks_use_and_the_status_says_why() {
 }
 
 #[test]
-fn who_waits_for_its_board_is_no_help_to_the_busy() {
+fn a_task_on_a_down_node_does_not_count_as_capacity() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |spec| {
         spec.labels = labels(&[
@@ -105,7 +104,7 @@ fn who_waits_for_its_board_is_no_help_to_the_busy() {
 }
 
 #[test]
-fn a_service_waits_for_others_once_and_heals_without_them() {
+fn dependencies_block_the_first_start_but_not_recovery() {
     let mut stage = Stage::new(3);
     let waits = labels(&[("depends-on", "db:healthy,seed:completed")]);
     let with = |spec: &mut ServiceSpec| spec.labels.clone_from(&waits);
@@ -144,7 +143,7 @@ fn a_service_waits_for_others_once_and_heals_without_them() {
 }
 
 #[test]
-fn nobody_is_healthy_on_a_lost_node() {
+fn a_dependency_on_a_down_node_is_not_healthy() {
     let mut stage = Stage::new(2);
     stage.create("db", 0, |spec| {
         global(spec);
@@ -164,7 +163,7 @@ fn nobody_is_healthy_on_a_lost_node() {
 }
 
 #[test]
-fn a_job_runs_when_it_is_time_and_the_clock_is_right() {
+fn a_scheduled_job_runs_when_due_only_if_the_clock_is_plausible() {
     let mut stage = Stage::new(1);
     stage.wall = WallTime((MIDNIGHT + 3 * 3600 - 30) * SECOND);
     stage.create("backup", 0, |spec| {
@@ -184,7 +183,7 @@ fn a_job_runs_when_it_is_time_and_the_clock_is_right() {
     let runs = |stage: &Stage| stage.service("backup").job.unwrap().job_iteration.index;
     assert_eq!(runs(&stage), 1);
 
-    // The next day it still runs, and ends too late for another run.
+    // The job is still running the next day, and ends too late for that day's run.
     stage.pass_time(86_400, 86_400);
     stage.settle();
     stage.pass_time(90, 90);
@@ -194,13 +193,13 @@ fn a_job_runs_when_it_is_time_and_the_clock_is_right() {
     stage.settle();
     assert_eq!(runs(&stage), 1);
 
-    // Somebody sets the clock to 1970, and the third day goes by.
+    // The clock is reset to 1970, and the third day passes.
     let right = stage.wall;
     stage.wall = WallTime(SECOND);
     stage.pass_time(2 * 86_400, 2 * 86_400);
     stage.settle();
     assert_eq!(runs(&stage), 1);
-    // It is right again, a second after three.
+    // The clock is corrected, one second after 03:00.
     stage.wall = right;
     stage.pass_time(60, 2 * 86_400 - 89);
     stage.settle();
@@ -208,7 +207,7 @@ fn a_job_runs_when_it_is_time_and_the_clock_is_right() {
 }
 
 #[test]
-fn a_run_ends_the_one_before_it_where_that_is_asked_for() {
+fn overlap_replace_stops_the_previous_run() {
     let mut stage = Stage::new(1);
     stage.wall = WallTime((MIDNIGHT + 3 * 3600 - 30) * SECOND);
     stage.create("backup", 0, |spec| {
@@ -230,7 +229,7 @@ fn a_run_ends_the_one_before_it_where_that_is_asked_for() {
 }
 
 #[test]
-fn a_run_that_is_waited_for_makes_all_its_tasks() {
+fn a_run_finishes_all_its_tasks_before_the_next_one_starts() {
     let mut stage = Stage::new(1);
     stage.wall = WallTime((MIDNIGHT + 3 * 3600 - 30) * SECOND);
     stage.create("backup", 0, |spec| {
@@ -249,7 +248,7 @@ fn a_run_that_is_waited_for_makes_all_its_tasks() {
 }
 
 #[test]
-fn a_sticky_job_finds_its_volumes_after_it_was_deployed_again() {
+fn a_sticky_job_returns_to_its_node_after_a_redeploy() {
     let mut stage = Stage::new(1);
     stage.wall = WallTime((MIDNIGHT + 3 * 3600 - 30) * SECOND);
     stage.join(2);

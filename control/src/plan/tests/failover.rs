@@ -1,10 +1,10 @@
-//! A new leader plans from the tables and what nodes report, with nothing
-//! else, and goes on where the old one was.
+//! Tests of leader failover: a new leader continues the old one's work, using only the cluster
+//! state and node reports.
 
 use super::*;
 
 impl Stage {
-    /// Another node leads: its clock, its chance, no memory.
+    /// Simulates a new leader, with a different clock and RNG and no in-memory state.
     fn fail_over(&mut self, now: Millis) {
         let (before, after) = (self.now, now);
         let rebase = |at: Millis| Millis(after.0 - before.since(at));
@@ -16,7 +16,7 @@ impl Stage {
         self.random = Random::new([after.0 as u8; 32]);
         self.reaches = Reaches::default();
         self.planner = Planner::default();
-        // Until nodes have reported it does nothing to them.
+        // The new leader leaves tasks alone until their nodes have reported.
         let seen = std::mem::take(&mut self.seen);
         let live = |stage: &Self| {
             let all = stage.state.assignments();
@@ -35,7 +35,7 @@ impl Stage {
 }
 
 #[test]
-fn an_update_goes_on_with_its_delay_and_replaces_nothing_twice() {
+fn an_update_keeps_its_delay_and_replaces_no_slot_twice() {
     let mut stage = Stage::new(3);
     stage.create("web", 6, |spec| {
         spec.update_config = config(|of| {
@@ -81,7 +81,7 @@ fn an_update_goes_on_with_its_delay_and_replaces_nothing_twice() {
 }
 
 #[test]
-fn failures_before_and_after_are_added_up() {
+fn update_failures_add_up_across_a_leader_change() {
     let mut stage = Stage::new(1);
     stage.create("web", 4, |spec| {
         spec.update_config = config(|of| of.max_failure_ratio = 300_000);
@@ -105,7 +105,7 @@ fn failures_before_and_after_are_added_up() {
 }
 
 #[test]
-fn a_rollback_and_a_drain_are_finished_by_whoever_leads() {
+fn a_new_leader_finishes_a_rollback_and_a_drain() {
     let mut stage = Stage::new(3);
     stage.create("web", 4, |spec| {
         spec.update_config = config(|of| of.failure_action = "rollback".into());
@@ -135,7 +135,7 @@ fn a_rollback_and_a_drain_are_finished_by_whoever_leads() {
 }
 
 #[test]
-fn attempts_and_failing_nodes_are_known_from_the_reports() {
+fn a_new_leader_recovers_failure_counts_from_reports() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |_| {});
     stage.settle();
@@ -155,7 +155,7 @@ fn attempts_and_failing_nodes_are_known_from_the_reports() {
 }
 
 #[test]
-fn a_held_off_node_gets_another_chance_and_a_lost_one_is_lost_again() {
+fn a_new_leader_replaces_the_tasks_of_a_down_node() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |_| {});
     stage.settle();

@@ -1,4 +1,4 @@
-//! Services whose tasks end.
+//! Tests of replicated and global jobs.
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn everywhere(spec: &mut ServiceSpec) {
 }
 
 impl Stage {
-    /// Everything that runs of a job ends, and its nodes do not try again.
+    /// Ends every running task of a job in `state`, with no further restarts. Returns their number.
     pub(super) fn end_all(&mut self, name: &str, state: TaskState) -> usize {
         let live: Vec<Assignment> = self.live(name).into_iter().cloned().collect();
         let runs = |of: &&Assignment| self.seen.get(&of.id).is_some_and(Seen::is_running);
@@ -43,7 +43,7 @@ impl Stage {
 }
 
 #[test]
-fn a_job_runs_some_at_once_until_enough_have_completed() {
+fn a_job_limits_concurrency_and_runs_until_all_completions() {
     let mut stage = Stage::new(3);
     stage.create("work", 0, job(2, 5));
     let mut ended = Vec::new();
@@ -60,7 +60,7 @@ fn a_job_runs_some_at_once_until_enough_have_completed() {
 }
 
 #[test]
-fn what_has_completed_is_known_when_its_node_is_not_there_any_more() {
+fn completions_are_remembered_when_their_nodes_are_down() {
     let mut stage = Stage::new(2);
     stage.create("work", 0, job(2, 2));
     stage.settle();
@@ -70,7 +70,7 @@ fn what_has_completed_is_known_when_its_node_is_not_there_any_more() {
         stage.reach(number, Reach::Down);
     }
     stage.join(3);
-    // Another leader has heard of nothing.
+    // Simulate a new leader that has received no reports.
     stage.seen.clear();
     stage.planner = Planner::default();
     assert_eq!(stage.plan().0, 0);
@@ -78,7 +78,7 @@ fn what_has_completed_is_known_when_its_node_is_not_there_any_more() {
 }
 
 #[test]
-fn a_jobs_task_goes_elsewhere_with_its_node_and_nowhere_when_it_failed_for_good() {
+fn a_job_task_is_replaced_after_node_loss_but_not_after_a_final_failure() {
     let mut stage = Stage::new(2);
     stage.create("work", 0, job(1, 1));
     stage.settle();
@@ -97,7 +97,7 @@ fn a_jobs_task_goes_elsewhere_with_its_node_and_nowhere_when_it_failed_for_good(
 }
 
 #[test]
-fn a_global_job_runs_once_on_each_node_that_is_there_or_comes() {
+fn a_global_job_runs_once_on_each_existing_and_new_node() {
     let mut stage = Stage::new(2);
     stage.create("prune", 0, everywhere);
     stage.settle();

@@ -1,5 +1,4 @@
-//! swarmkit's stories, retold: what a world becomes when it is planned, and
-//! planned again.
+//! The planner's test harness. Many of the scenarios are adapted from swarmkit's tests.
 
 mod addresses;
 mod autopilot;
@@ -15,14 +14,14 @@ mod slots;
 
 use super::*;
 
-/// A cluster whose nodes do what they are told when they are asked to.
+/// A simulated cluster. Its nodes apply their assignments only when `obey` is called.
 struct Stage {
     state: State,
     seen: BTreeMap<AssignmentId, Seen>,
     usage: BTreeMap<AssignmentId, TaskLoad>,
     reaches: Reaches,
-    /// What was on nodes that went down: it may run on beside its successor
-    /// until it is told.
+    /// Assignments on nodes that went down. They may overlap with their successors until the node
+    /// learns that they were stopped.
     lost: BTreeSet<AssignmentId>,
     now: Millis,
     wall: WallTime,
@@ -126,14 +125,15 @@ impl Stage {
         self.apply(changes);
     }
 
-    /// One pass, applied; and nothing is left to plan.
+    /// Plans and applies passes until one yields no changes. Returns the number of changes and the
+    /// next wake-up time.
     fn plan(&mut self) -> (usize, Option<Millis>) {
         let mut counts = Vec::new();
         let mut wake_at = None;
         while counts.last() != Some(&0) {
-            // A pass that makes as much as it may is followed by another.
+            // A pass that reaches `NEW_MAX` needs another one.
             let full = counts.iter().filter(|count| **count >= NEW_MAX).count();
-            // What is over may have to give up its addresses first, round by round.
+            // Ended tasks may have to release their addresses first, which takes several passes.
             assert!(counts.len() < 8 + full, "it does not come to rest");
             let plan = self.pass();
             if let Some(pending) = plan.pending {
@@ -159,7 +159,7 @@ impl Stage {
         plan
     }
 
-    /// Who knows nothing, and so looks at everything, finds nothing to do.
+    /// Asserts that a fresh planner, which examines every service, finds nothing to do.
     fn assert_nothing_was_left_out(&self) {
         let whole = Planner::default().plan(self.world(), &mut Random::new([9; 32]));
         assert_eq!(whole.changes, []);
@@ -181,7 +181,8 @@ impl Stage {
         }
     }
 
-    /// Every node does what it is told.
+    /// Moves the tasks of every node that is not down to their desired state. Tasks of the image
+    /// `bad` are rejected.
     fn obey(&mut self) {
         let assignments: Vec<Assignment> = self.state.assignments().cloned().collect();
         for assignment in assignments {
@@ -217,7 +218,7 @@ impl Stage {
         self.planner.saw(&self.state, &assignment.id);
         let seen = self.seen.entry(assignment.id.clone()).or_default();
         let is_over = seen.state().is_terminal();
-        // Its node tries again what failed, and what may yet be.
+        // The node starts another attempt if the restart policy allows it.
         let is_again = is_over && state == TaskState::Running && !seen.is_exhausted;
         if seen.attempts.is_empty() || is_again {
             let number = seen.attempts.len() as u32 + 1;
@@ -243,7 +244,7 @@ impl Stage {
         }
     }
 
-    /// Plans and obeys until neither changes anything.
+    /// Alternates `plan` and `obey` until nothing changes.
     fn settle(&mut self) {
         self.obey();
         for _ in 0..20 {
@@ -270,7 +271,7 @@ impl Stage {
         slots.sort_unstable();
         slots
     }
-    /// Live tasks of each image.
+    /// Returns the number of live tasks per image.
     fn images(&self, name: &str) -> BTreeMap<String, usize> {
         let mut images = BTreeMap::new();
         for assignment in self.live(name) {
@@ -278,7 +279,7 @@ impl Stage {
         }
         images
     }
-    /// Live tasks on the node of that number.
+    /// Returns the number of live tasks on node `number`.
     fn on(&self, name: &str, number: usize) -> usize {
         let id = NodeId(format!("n{number:04}"));
         let of_service = self.live(name).into_iter();
@@ -310,7 +311,7 @@ impl Stage {
         let changes = self.state.revised(service);
         self.apply(changes);
     }
-    /// The latest attempt of each live task on a node fails `times` times.
+    /// Adds `times` failed attempts to each live task on a node.
     fn fail(&mut self, name: &str, number: usize, times: u32) {
         let id = NodeId(format!("n{number:04}"));
         let ids: Vec<AssignmentId> = self
@@ -349,7 +350,7 @@ impl Stage {
         let status = self.service(name).update_status.as_ref();
         status.map(|status| status.state)
     }
-    /// Why what has no node has none.
+    /// Returns the reasons of all unscheduled tasks.
     fn unplaced(&self) -> Vec<&str> {
         let all = self.pending.values();
         all.flat_map(|of| of.assignments.values().chain(of.nodes.values()))

@@ -1,9 +1,9 @@
-//! Drains, nodes where tasks keep failing, fences and balance.
+//! Tests of drains, failing tasks, fencing, rebalancing and sticky services.
 
 use super::*;
 
-/// Running tasks after each step until all is calm, at the least; and at the
-/// most.
+/// Runs until nothing changes, and returns the minimum and maximum number of running tasks over all
+/// steps.
 fn extremes(stage: &mut Stage, name: &str) -> (usize, usize) {
     let (mut least, mut most) = (usize::MAX, 0);
     for _ in 0..60 {
@@ -19,7 +19,7 @@ fn extremes(stage: &mut Stage, name: &str) -> (usize, usize) {
 }
 
 #[test]
-fn a_drain_keeps_the_capacity_that_the_spec_promises() {
+fn a_drain_respects_update_order_and_parallelism() {
     for (order, parallelism, wanted) in [
         ("stop-first", 1, (5, 6)),
         ("stop-first", 2, (4, 6)),
@@ -46,7 +46,7 @@ fn a_drain_keeps_the_capacity_that_the_spec_promises() {
 }
 
 #[test]
-fn a_drain_without_a_place_to_go_stops_no_more_than_one_round() {
+fn a_drain_without_spare_capacity_stops_at_most_one_batch() {
     let mut stage = Stage::new(2);
     let full = |spec: &mut ServiceSpec| {
         spec.task_template.resources = reserve(|of| of.nano_cpus = 2 * SECOND);
@@ -57,7 +57,7 @@ fn a_drain_without_a_place_to_go_stops_no_more_than_one_round() {
     stage.settle();
     assert_eq!(stage.running("web"), 3);
     assert!(stage.why().contains("insufficient resources on 1 node"));
-    // Start-first gives up nothing, and nothing is left when the drain is off.
+    // Start-first stops no task, and no pending task remains once the drain is cancelled.
     let mut stage = Stage::new(2);
     stage.create("web", 4, |spec| {
         full(spec);
@@ -74,7 +74,7 @@ fn a_drain_without_a_place_to_go_stops_no_more_than_one_round() {
 }
 
 #[test]
-fn what_finds_no_other_place_leaves_a_drained_node_in_the_end() {
+fn an_unschedulable_task_eventually_leaves_a_drained_node() {
     for order in ["stop-first", "start-first"] {
         let mut stage = Stage::new(2);
         stage.create("web", 4, |spec| {
@@ -93,7 +93,7 @@ fn what_finds_no_other_place_leaves_a_drained_node_in_the_end() {
 }
 
 #[test]
-fn a_drained_node_that_is_lost_is_waited_for_no_longer() {
+fn a_drained_node_that_goes_down_loses_all_tasks_at_once() {
     let mut stage = Stage::new(2);
     stage.create("web", 4, |_| {});
     stage.settle();
@@ -104,7 +104,7 @@ fn a_drained_node_that_is_lost_is_waited_for_no_longer() {
 }
 
 #[test]
-fn what_has_run_its_course_is_not_run_again_elsewhere() {
+fn a_finished_task_is_not_rescheduled_when_its_node_goes_down() {
     let mut stage = Stage::new(2);
     stage.create("once", 2, |_| {});
     stage.settle();
@@ -119,7 +119,7 @@ fn what_has_run_its_course_is_not_run_again_elsewhere() {
 }
 
 #[test]
-fn a_task_that_keeps_failing_is_moved_to_where_it_does_not() {
+fn a_task_that_keeps_failing_moves_to_another_node() {
     let mut stage = Stage::new(2);
     stage.create("web", 1, |_| {});
     stage.settle();
@@ -129,11 +129,11 @@ fn a_task_that_keeps_failing_is_moved_to_where_it_does_not() {
     stage.fail("web", 1, 1);
     stage.settle();
     assert_eq!(stage.on("web", 2), 1);
-    // Where all fail there is no better place.
+    // If it fails on every node, it stays.
     stage.fail("web", 2, 5);
     stage.plan();
     assert_eq!(stage.on("web", 2), 1);
-    // A limit of attempts is its own node's to keep.
+    // A task with an attempt limit stays, because its node counts the attempts.
     stage.create("strict", 1, |spec| {
         spec.task_template.restart_policy = Some(RestartPolicy {
             max_attempts: Some(9),
@@ -147,7 +147,7 @@ fn a_task_that_keeps_failing_is_moved_to_where_it_does_not() {
 }
 
 #[test]
-fn a_fenced_task_starts_elsewhere_when_the_lease_is_over() {
+fn a_fenced_task_starts_elsewhere_when_the_lease_expires() {
     let mut stage = Stage::new(2);
     stage.create("db", 1, |spec| {
         spec.labels.insert(FENCE_LABEL.into(), "true".into());
@@ -168,7 +168,7 @@ fn a_fenced_task_starts_elsewhere_when_the_lease_is_over() {
     stage.plan();
     assert_eq!(stage.live("db")[0].desired, TaskState::Running);
     stage.obey();
-    // An update stops the old one first, whatever its order says.
+    // An update stops the old task first, regardless of the update order.
     stage.update("db", |spec| {
         spec.task_template.container_spec.image = "two".into();
     });
@@ -177,7 +177,7 @@ fn a_fenced_task_starts_elsewhere_when_the_lease_is_over() {
 }
 
 #[test]
-fn a_fenced_task_whose_node_comes_back_in_time_has_no_twin() {
+fn a_fenced_task_never_runs_twice_if_its_node_returns_in_time() {
     let mut stage = Stage::new(2);
     stage.create("db", 1, |spec| {
         spec.labels.insert(FENCE_LABEL.into(), "true".into());
@@ -199,8 +199,7 @@ fn balanced(stage: &mut Stage, replicas: u64) {
     });
 }
 
-/// Lets time pass, a wake-up after the other, and returns what `extremes`
-/// saw.
+/// Advances time from one wake-up to the next, and returns the overall result of `extremes`.
 fn live_on(stage: &mut Stage, name: &str) -> (usize, usize) {
     let (mut least, mut most) = (usize::MAX, 0);
     for _ in 0..40 {
@@ -215,7 +214,7 @@ fn live_on(stage: &mut Stage, name: &str) -> (usize, usize) {
 }
 
 #[test]
-fn a_node_that_joins_gets_its_share_where_it_is_asked_for() {
+fn a_new_node_gets_tasks_only_of_services_that_enable_rebalancing() {
     let mut stage = Stage::new(2);
     balanced(&mut stage, 6);
     stage.create("plain", 6, |_| {});
@@ -236,7 +235,7 @@ fn a_node_that_joins_gets_its_share_where_it_is_asked_for() {
 }
 
 #[test]
-fn few_tasks_move_at_once_however_many_services_there_are() {
+fn rebalancing_limits_concurrent_moves_across_services() {
     let mut stage = Stage::new(2);
     let names: Vec<String> = (0..10).map(|number| format!("s{number}")).collect();
     for name in &names {
@@ -263,7 +262,7 @@ fn few_tasks_move_at_once_however_many_services_there_are() {
 }
 
 #[test]
-fn the_only_replica_stays_and_so_does_everything_while_one_is_unwell() {
+fn rebalancing_skips_single_replicas_and_unhealthy_services() {
     let mut stage = Stage::new(1);
     balanced(&mut stage, 1);
     stage.settle();
@@ -281,7 +280,7 @@ fn the_only_replica_stays_and_so_does_everything_while_one_is_unwell() {
 }
 
 #[test]
-fn balance_reaches_over_the_branches_of_preferences() {
+fn rebalancing_respects_spread_preferences() {
     let mut stage = Stage::new(3);
     for (number, zone) in [(1, "a"), (2, "a"), (3, "b")] {
         stage.label(number, "zone", zone);
@@ -299,7 +298,7 @@ fn balance_reaches_over_the_branches_of_preferences() {
 }
 
 #[test]
-fn a_task_goes_back_to_its_volumes_or_waits_for_them() {
+fn a_sticky_task_returns_to_its_node_or_waits_for_it() {
     let mut stage = Stage::new(3);
     stage.create("db", 2, |spec| {
         spec.labels.insert(STICKY_LABEL.into(), "true".into());
@@ -315,7 +314,7 @@ fn a_task_goes_back_to_its_volumes_or_waits_for_them() {
         let node = before[&slot].as_ref().unwrap();
         node.0[1..].parse::<usize>().unwrap()
     };
-    // An update, and one that grows again, find their volumes.
+    // Tasks return to their nodes after an update, and after scaling down and up.
     stage.update("db", |spec| {
         spec.task_template.container_spec.image = "two".into();
     });
@@ -335,7 +334,7 @@ fn a_task_goes_back_to_its_volumes_or_waits_for_them() {
         assert_eq!(stage.live("db").len() as u64, replicas);
     }
     assert_eq!(homes(&stage), before);
-    // While the node is down its next task waits, though there is room elsewhere.
+    // While the node is down, the slot's next task waits although other nodes have capacity.
     let lost = number(2);
     stage.reach(lost, Reach::Down);
     stage.update("db", |spec| {
@@ -353,7 +352,7 @@ fn a_task_goes_back_to_its_volumes_or_waits_for_them() {
         stage.now = stage.now.plus(6_000);
     }
     assert_eq!(homes(&stage), before);
-    // One that is no more has no volumes.
+    // Once the node is removed, the slot can move.
     let gone = before[&1].clone().unwrap();
     stage.apply(vec![Change::RemoveNode(gone)]);
     stage.settle();
@@ -363,7 +362,7 @@ fn a_task_goes_back_to_its_volumes_or_waits_for_them() {
 }
 
 #[test]
-fn a_task_with_volumes_runs_on_when_its_lost_node_is_back() {
+fn a_sticky_task_keeps_running_when_its_node_returns() {
     let mut stage = Stage::new(2);
     stage.create("db", 2, |spec| {
         spec.labels.insert(STICKY_LABEL.into(), "true".into());

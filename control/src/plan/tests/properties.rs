@@ -1,8 +1,8 @@
-//! What holds of any world.
+//! Property tests of the planner on random clusters and events.
 
 use super::*;
 
-/// A number of nodes, unlike each other.
+/// Builds a cluster of 1 to 8 nodes with random zones and resources.
 fn any_nodes(random: &mut Random) -> Stage {
     let count = 1 + random.below(8);
     let mut stage = Stage::new(count);
@@ -22,7 +22,7 @@ fn any_nodes(random: &mut Random) -> Stage {
     stage
 }
 
-/// Overlays to be on, one of them too small for everybody.
+/// Adds overlay networks, one of them too small for all tasks.
 fn with_networks(mut stage: Stage) -> Stage {
     for (id, subnets) in [
         ("small", &[("10.0.1.0/28", "10.0.1.1")][..]),
@@ -66,7 +66,7 @@ fn any_task(random: &mut Random, spec: &mut ServiceSpec) {
         of.order = order.into();
         of.parallelism = parallelism;
     });
-    // Chosen once: what was begun start-first overlaps.
+    // Set only once, because an overlap begun under start-first would outlast a change of order.
     spec.update_config = spec.update_config.take().or(chosen);
 }
 
@@ -97,7 +97,7 @@ fn any_service(random: &mut Random, stage: &mut Stage, name: &str) {
     }
 }
 
-/// Something happens to somebody.
+/// Applies a random event to a node or service.
 fn any_event(random: &mut Random, stage: &mut Stage) {
     let names: Vec<String> = stage
         .state
@@ -139,7 +139,7 @@ fn any_event(random: &mut Random, stage: &mut Stage) {
     }
 }
 
-/// What is taken of one node.
+/// The resources reserved on one node.
 #[derive(Default)]
 struct Taken {
     nano_cpus: i64,
@@ -148,8 +148,8 @@ struct Taken {
     of_service: BTreeMap<ServiceId, u64>,
 }
 
-/// Adds up what is promised, in the plainest way. Of a slot on one node only
-/// one task holds anything at a time: the next waits for the one before.
+/// Sums a node's reservations independently of the planner. Only one task of a global slot holds
+/// resources at a time, because the next waits for its predecessor.
 fn taken(stage: &Stage, node: &NodeId) -> Taken {
     let mut taken = Taken::default();
     let mut slots = BTreeSet::new();
@@ -241,7 +241,7 @@ fn check(stage: &Stage) {
 }
 
 #[test]
-fn any_mixture_comes_to_rest_and_promises_nothing_twice() {
+fn random_events_converge_and_never_overcommit_a_node() {
     for seed in 0..60 {
         let mut random = Random::new([seed; 32]);
         let mut stage = with_networks(any_nodes(&mut random));
@@ -261,7 +261,7 @@ fn any_mixture_comes_to_rest_and_promises_nothing_twice() {
         }
         for _ in 0..25 {
             any_event(&mut random, &mut stage);
-            // `plan` asserts that a planned world needs no plan.
+            // `plan` asserts that planning again yields no changes.
             stage.plan();
             if random.below(2) == 0 {
                 stage.obey();
@@ -272,10 +272,9 @@ fn any_mixture_comes_to_rest_and_promises_nothing_twice() {
     }
 }
 
-/// Every slot of every service has one task on a node that may have it, or a
-/// reason why not.
+/// Every slot of every service has one running task, or the service has a pending reason.
 #[test]
-fn every_target_is_met_once_faults_stop() {
+fn every_service_converges_once_faults_stop() {
     for seed in 0..40 {
         let mut random = Random::new([seed; 32]);
         let mut stage = with_networks(any_nodes(&mut random));
@@ -313,7 +312,7 @@ fn every_target_is_met_once_faults_stop() {
             for assignment in live {
                 let is_running = |seen: &Seen| seen.is_running();
                 let runs = stage.seen.get(&assignment.id).is_some_and(is_running);
-                // One that waits holds up the update of the others.
+                // A pending task blocks the update of the others.
                 let is_explained = is_pending(&stage, name.as_str());
                 assert!(runs || is_explained, "seed {seed}: {assignment:?}");
             }
@@ -323,7 +322,7 @@ fn every_target_is_met_once_faults_stop() {
 }
 
 #[test]
-fn replicas_differ_by_at_most_one_where_there_is_room() {
+fn replicas_per_node_differ_by_at_most_one_given_capacity() {
     for seed in 0..60 {
         let mut random = Random::new([seed; 32]);
         let mut stage = any_nodes(&mut random);
@@ -343,7 +342,7 @@ fn replicas_differ_by_at_most_one_where_there_is_room() {
     }
 }
 
-/// No node that could take one more has two fewer than another.
+/// Asserts that no node with capacity for another task has two fewer than any other node.
 fn assert_even(stage: &Stage, name: &str, seed: u8) {
     let world = stage.world();
     let mut loads = Loads::measure(world);

@@ -1,9 +1,9 @@
-//! Nodes that are lost, come back, flap, drain and change.
+//! Tests of nodes that go down, return, flap, drain or change labels.
 
 use super::*;
 
 #[test]
-fn a_drained_node_gives_up_its_tasks_and_a_paused_one_keeps_them() {
+fn a_drained_node_loses_its_tasks_and_a_paused_one_keeps_them() {
     let mut stage = Stage::new(2);
     stage.create("web", 4, |_| {});
     stage.settle();
@@ -19,7 +19,7 @@ fn a_drained_node_gives_up_its_tasks_and_a_paused_one_keeps_them() {
 }
 
 #[test]
-fn a_lost_node_is_replaced_at_once() {
+fn tasks_of_a_down_node_are_replaced_at_once() {
     let mut stage = Stage::new(2);
     stage.create("web", 4, |_| {});
     stage.settle();
@@ -30,7 +30,7 @@ fn a_lost_node_is_replaced_at_once() {
 }
 
 #[test]
-fn a_lost_node_is_waited_for_as_long_as_a_service_wants() {
+fn reschedule_after_delays_replacing_the_tasks_of_a_down_node() {
     let mut stage = Stage::new(2);
     let patient = |spec: &mut ServiceSpec| {
         spec.labels.insert(RESCHEDULE_LABEL.into(), "10m".into());
@@ -48,13 +48,13 @@ fn a_lost_node_is_waited_for_as_long_as_a_service_wants() {
     let there = ["web", "db"].map(|name| stage.on(name, 1));
     assert_eq!((before, there), (2, [0, 1]));
 
-    // It is back in time, and nothing has moved.
+    // The node returns in time, and no task has moved.
     stage.now = Millis(until.0 - 1);
     stage.reach(1, Reach::Up);
     stage.settle();
     assert_eq!(stage.per_node("db"), [1, 1]);
 
-    // An update and a smaller number do not wait for it.
+    // Scaling does not wait for the node.
     stage.reach(1, Reach::Down);
     stage.update("db", |spec| spec.mode = replicas(1));
     stage.plan();
@@ -63,7 +63,7 @@ fn a_lost_node_is_waited_for_as_long_as_a_service_wants() {
     stage.settle();
     assert_eq!(stage.on("db", 2), 2);
 
-    // Nor does anything for ever, or once it is drained.
+    // The wait ends at the timeout, or when the node is drained.
     for (name, is_drained) in [("one", false), ("other", true)] {
         stage.now = stage.now.plus(600_000);
         stage.reach(1, Reach::Up);
@@ -81,10 +81,10 @@ fn a_lost_node_is_waited_for_as_long_as_a_service_wants() {
     }
 }
 
-/// Its report is there before anybody else hears of it, and it does not know
-/// whether what went down with it ever ran.
+/// The node's report arrives while it is still marked down, and does not show whether the
+/// interrupted tasks ever ran.
 #[test]
-fn what_a_board_lost_when_it_restarted_stays_there() {
+fn sticky_and_delayed_tasks_stay_on_a_rebooted_node() {
     let mut stage = Stage::new(2);
     for (name, label, value) in [
         ("patient", RESCHEDULE_LABEL, "10m"),
@@ -114,7 +114,7 @@ fn what_a_board_lost_when_it_restarted_stays_there() {
 }
 
 #[test]
-fn what_never_started_waits_for_no_board() {
+fn a_sticky_task_that_never_started_does_not_wait_for_its_node() {
     let mut stage = Stage::new(2);
     stage.create("sticky", 2, |spec| {
         spec.labels.insert(STICKY_LABEL.into(), "true".into());
@@ -132,7 +132,7 @@ fn what_never_started_waits_for_no_board() {
 }
 
 #[test]
-fn a_smaller_number_gives_up_what_is_lost_first() {
+fn scaling_down_removes_tasks_on_down_nodes_first() {
     let mut stage = Stage::new(2);
     stage.create("db", 3, |spec| {
         spec.labels.insert(RESCHEDULE_LABEL.into(), "10m".into());
@@ -149,7 +149,7 @@ fn a_smaller_number_gives_up_what_is_lost_first() {
 }
 
 #[test]
-fn a_global_service_waits_for_lost_nodes_and_its_updates_do_not() {
+fn a_global_service_waits_for_down_nodes_but_its_updates_do_not() {
     let mut stage = Stage::new(3);
     stage.create("agent", 0, global);
     stage.settle();
@@ -178,7 +178,7 @@ fn a_global_service_waits_for_lost_nodes_and_its_updates_do_not() {
         }
         assert_eq!(stage.update_state("agent"), Some(UpdateState::Completed));
     };
-    // It is lost before its turn, and gets the new task when it is back.
+    // The node goes down before it is updated, and gets the new task when it returns.
     stage.reach(1, Reach::Down);
     update(&mut stage, "two");
     assert_eq!(stage.on("agent", 1), 1, "the update may be taken back");
@@ -188,7 +188,7 @@ fn a_global_service_waits_for_lost_nodes_and_its_updates_do_not() {
     stage.settle();
     assert_eq!(stage.images("agent"), [("two".into(), 3)].into());
 
-    // It is lost with a task that waits for the one before.
+    // The node goes down while its new task waits for the old one to stop.
     update(&mut stage, "three");
     stage.reach(1, Reach::Down);
     go_on(&mut stage);
@@ -211,11 +211,11 @@ fn a_global_service_waits_for_lost_nodes_and_its_updates_do_not() {
 }
 
 #[test]
-fn a_node_that_nobody_knows_of_keeps_its_tasks_and_gets_none() {
+fn a_node_in_unknown_state_keeps_its_tasks_and_gets_no_new_ones() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |_| {});
     stage.settle();
-    // As a new leader: it has heard of one node only.
+    // Simulate a new leader that has a report from only one node.
     stage.reaches = Reaches::default();
     stage.reach(2, Reach::Up);
     assert_eq!(stage.plan().0, 0);
@@ -226,7 +226,7 @@ fn a_node_that_nobody_knows_of_keeps_its_tasks_and_gets_none() {
 }
 
 #[test]
-fn what_never_got_to_its_node_goes_elsewhere_unless_that_would_do_harm() {
+fn undelivered_tasks_are_rescheduled_unless_global_fenced_or_sticky() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |_| {});
     stage.create("every", 0, global);
@@ -249,7 +249,7 @@ fn what_never_got_to_its_node_goes_elsewhere_unless_that_would_do_harm() {
     let live = stage.live("web").into_iter();
     let starting = live.filter(|of| of.desired == TaskState::Running);
     assert_eq!(starting.count(), 2, "nothing is waited for");
-    // The old one is told to its node as what is over.
+    // The node then receives the old assignment as already stopped.
     stage.reach(1, Reach::Up);
     stage.reaches.note_untaken(&node, BTreeSet::new());
     stage.settle();
@@ -257,7 +257,7 @@ fn what_never_got_to_its_node_goes_elsewhere_unless_that_would_do_harm() {
 }
 
 #[test]
-fn a_node_that_comes_back_stops_what_was_replaced() {
+fn a_returning_node_stops_its_replaced_tasks() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |_| {});
     stage.settle();

@@ -55,7 +55,7 @@ fn start_first_keeps_the_old_until_the_new_runs() {
     let wanted = BTreeMap::from([("one".into(), 2), ("two".into(), 2)]);
     assert_eq!(stage.images("web"), wanted);
     stage.settle();
-    // No new one has shown yet that it lasts.
+    // No new task has outlasted the monitoring period yet.
     let wanted = BTreeMap::from([("one".into(), 1), ("two".into(), 2)]);
     assert_eq!(stage.images("web"), wanted);
     stage.now = stage.plan().1.expect("it looks again");
@@ -64,7 +64,7 @@ fn start_first_keeps_the_old_until_the_new_runs() {
 }
 
 #[test]
-fn a_failing_update_pauses_goes_on_or_rolls_back() {
+fn a_failing_update_pauses_continues_or_rolls_back() {
     let fail = |action: &str, ratio| {
         let mut stage = Stage::new(1);
         stage.create("web", 3, |spec| {
@@ -107,7 +107,7 @@ fn a_failing_update_pauses_goes_on_or_rolls_back() {
     assert_eq!(rolled_back.service("web").previous_spec, None);
 }
 
-/// A shell without a terminal ends at once, and well.
+/// For example, a shell without a terminal exits immediately with code 0.
 #[test]
 fn a_new_task_that_ends_early_has_failed_unless_it_runs_once() {
     for (condition, wanted) in [
@@ -133,14 +133,14 @@ fn a_new_task_that_ends_early_has_failed_unless_it_runs_once() {
         stage.see(&task, TaskState::Complete);
         let seen = stage.seen.get_mut(&task.id).unwrap();
         seen.is_exhausted = condition != RestartCondition::Any;
-        // As long as new tasks are watched.
+        // Let the monitoring period pass.
         stage.now = stage.now.plus(6000);
         stage.plan();
         assert_eq!(stage.update_state("web"), Some(wanted), "{condition:?}");
     }
 }
 
-/// The way back is stop-first, unless the service says otherwise.
+/// Rollbacks are stop-first unless the service configures otherwise.
 #[test]
 fn a_rollback_keeps_the_old_task_that_still_runs() {
     let mut stage = Stage::new(1);
@@ -169,12 +169,12 @@ fn a_rollback_keeps_the_old_task_that_still_runs() {
         assert_eq!(ids(&stage), before);
         assert_eq!(stage.running("web"), 1);
     }
-    // It is the oldest, and one of the five that are kept.
+    // The running task is the oldest, yet it counts among the five that are kept.
     assert_eq!(stage.state.assignments().count(), 5);
 }
 
 #[test]
-fn only_what_makes_a_task_dirties_it() {
+fn only_changes_that_affect_tasks_replace_them() {
     let mut stage = Stage::new(2);
     stage.create("web", 2, |_| {});
     stage.settle();
@@ -205,9 +205,9 @@ fn only_what_makes_a_task_dirties_it() {
     assert_eq!(stage.per_node("web"), [2]);
 }
 
-/// Else one slot more than may would have nothing that runs.
+/// Otherwise one more slot than the parallelism allows would have no running task.
 #[test]
-fn an_update_that_overtakes_another_begins_where_nothing_runs() {
+fn a_superseding_update_starts_with_slots_that_have_no_running_task() {
     let mut stage = Stage::new(1);
     stage.create("web", 3, |spec| {
         spec.update_config = config(|of| of.delay = 10 * SECOND);
@@ -234,7 +234,7 @@ fn an_update_that_overtakes_another_begins_where_nothing_runs() {
 }
 
 #[test]
-fn volumes_on_a_lost_node_hold_up_no_other_task() {
+fn a_sticky_task_on_a_down_node_does_not_block_updating_the_others() {
     let mut stage = Stage::new(3);
     stage.create("db", 3, |spec| {
         spec.labels.insert(STICKY_LABEL.into(), "true".into());
@@ -248,7 +248,7 @@ fn volumes_on_a_lost_node_hold_up_no_other_task() {
         }
         stage.update_state("db")
     };
-    // The second finds a task that waits for the node already.
+    // The second update finds a task that is already waiting for the node.
     for image in ["two", "three"] {
         stage.update("db", |spec| {
             spec.task_template.container_spec.image = image.into();
@@ -262,7 +262,7 @@ fn volumes_on_a_lost_node_hold_up_no_other_task() {
 }
 
 #[test]
-fn a_task_that_is_to_be_fenced_is_made_anew() {
+fn enabling_fencing_replaces_the_task() {
     let mut stage = Stage::new(1);
     stage.create("db", 1, |_| {});
     stage.settle();
@@ -274,9 +274,9 @@ fn a_task_that_is_to_be_fenced_is_made_anew() {
     assert_ne!(stage.live("db")[0].id, before);
 }
 
-/// Its node keeps the latest attempts only, of which none is as old as the delay.
+/// The node keeps only the latest attempts, none of which is as old as the update delay.
 #[test]
-fn an_update_goes_on_past_a_task_that_keeps_failing() {
+fn an_update_continues_past_a_task_that_keeps_failing() {
     let mut stage = Stage::new(1);
     stage.create("web", 2, |spec| {
         spec.update_config = config(|of| {
@@ -294,7 +294,7 @@ fn an_update_goes_on_past_a_task_that_keeps_failing() {
         let now = stage.now;
         let attempts = stage.seen.values_mut().flat_map(|seen| &mut seen.attempts);
         attempts.for_each(|attempt| attempt.ended = attempt.ended.and(Some(now)));
-        // As any plan, but without the one by a planner that remembers nothing.
+        // Like `plan`, but without the check by a fresh planner, which would lack `first_up`.
         let plan = stage.pass();
         stage.apply(plan.changes);
         revised.push(stage.images("web").get("bad").copied());
@@ -304,7 +304,7 @@ fn an_update_goes_on_past_a_task_that_keeps_failing() {
 }
 
 #[test]
-fn a_rollback_publishes_a_port_again_that_the_update_gave_back() {
+fn a_rollback_republishes_a_port_that_the_update_released() {
     let mut stage = Stage::new(1);
     stage.create("web", 1, |spec| {
         spec.update_config = config(|of| of.failure_action = "rollback".into());
