@@ -1,46 +1,48 @@
-//! Which node asks a registry when many want the same image: one does, and the
-//! others take it from there.
+//! Coordinates image pulls: when many nodes need the same image, one pulls it from the registry and
+//! the others download it from that node.
 //!
-//! Kept by the leader, in memory: after a change of leaders an image may be asked
-//! for twice. **Invariant:** nobody waits for a node that failed or fell silent,
-//! nor for one that is too slow; and whatever a node says, it has its turn once.
+//! The leader keeps this state in memory, so an image may be pulled twice after a leader change.
+//!
+//! Invariant: no node waits for a puller that has failed, stopped reporting or is too slow. A node
+//! gets the pull lease only once, whatever it reports.
 
 use crate::model::{Millis, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Who pulls or waits says so as often, in milliseconds.
+/// Interval at which pulling and waiting nodes report, in milliseconds.
 pub const SAY_EVERY_MS: u64 = 2_000;
-/// Who did not for so long is waited for no more.
+/// Other nodes stop waiting for a puller that has not reported for this long.
 const SILENT_MS: u64 = 5 * SAY_EVERY_MS;
-/// For so long it is known whose turn it was.
+/// How long a silent puller's lease is remembered.
 const WANTS_MS: u64 = 6 * SILENT_MS;
-/// For so long whoever waited can hear that another node failed.
+/// How long a failure is remembered, so that every waiting node learns of it.
 const FAILED_MS: u64 = 3 * SAY_EVERY_MS;
-/// For so long who comes late is sent to the node that has it.
+/// How long later requesters are directed to a node that has the image.
 const HAS_MS: u64 = 60_000;
-/// One that takes longer lets the next one try.
+/// After this long, the lease passes to the next node.
 const PULL_MS: u64 = 1_800_000;
-/// Images at once, and bytes of their names; for more no node waits.
+/// Limits on tracked images and on the length of their names in bytes. Pulls beyond them are not
+/// coordinated.
 const IMAGES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 1024;
 
-/// How a node stands with an image that no other had.
+/// A node's reported progress with an image that no peer had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Said {
-    /// It is about to pull it, or does.
+    /// It is pulling the image or is about to.
     Wants,
     Has,
     Failed,
 }
 
-/// What a node that wants it is to do.
+/// The leader's instruction to a node that needs the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Turn {
     Pull,
-    /// Another one does.
+    /// Wait, because another node is pulling it.
     Wait,
-    /// Another one has.
+    /// Download it from a node that has it.
     Take,
 }
 
@@ -71,7 +73,7 @@ impl Pull {
         self.said_at.plus(known) <= now
     }
 
-    /// What another node is to do that wants the image.
+    /// Returns the instruction for any other node that needs the image.
     fn turn_of_others(&self, now: Millis) -> Turn {
         let is_silent = self.said_at.plus(SILENT_MS) <= now;
         let is_slow = self.since.plus(PULL_MS) <= now;
@@ -83,14 +85,16 @@ impl Pull {
     }
 }
 
-/// Images that are on their way from registries.
+/// The registry pulls in progress, by image.
 #[derive(Debug, Default)]
 pub struct Pulls(BTreeMap<String, Pull>);
 
 impl Pulls {
-    /// A node says how it stands with an image; `image` also says what else has to
-    /// be the same for another one to be of use. Who is not to run it is of no
-    /// account: a stolen board could keep the others from any image.
+    /// Records a node's progress with an image and returns its instruction. The `image` key
+    /// includes everything else that must match for another node's copy to be usable.
+    ///
+    /// A node that is not to run the image cannot make others wait. Otherwise a compromised node
+    /// could block any image.
     pub fn hear(
         &mut self,
         now: Millis,
@@ -100,7 +104,7 @@ impl Pulls {
         is_to_run: bool,
     ) -> Turn {
         self.0.retain(|_, pull| !pull.is_over(now));
-        // It may have failed for that very reason.
+        // Accept a failure report anyway: losing the task may be why the pull failed.
         if !is_to_run && said != Said::Failed {
             return Turn::Pull;
         }
@@ -114,13 +118,13 @@ impl Pulls {
         if pull.node != *from {
             let turn = pull.turn_of_others(now);
             let is_next = pull.said == said && said == Said::Wants && turn == Turn::Pull;
-            // It may have begun under another leader, and be done first.
+            // A node may have started pulling under a previous leader and finish first.
             if is_next || said == Said::Has {
                 *pull = Pull::new(now, from, said);
             }
             return turn;
         }
-        // Its next try is no reason for others to wait again.
+        // A retry after a failure must not make the others wait again.
         if (pull.said, said) != (Said::Failed, Said::Wants) {
             (pull.said, pull.said_at) = (said, now);
         }
@@ -132,7 +136,7 @@ impl Pulls {
 mod tests {
     use super::*;
 
-    /// Nodes that are to run one image.
+    /// Nodes that all need the same image.
     #[derive(Default)]
     struct Nodes(Pulls);
 
@@ -147,8 +151,8 @@ mod tests {
         }
     }
 
-    /// What two nodes are told who want an image one after the other, and the second
-    /// again after the first has said something else, and so many milliseconds.
+    /// Two nodes request an image in turn. The first then reports `said`, and the second asks again
+    /// after `later` milliseconds. Returns the three instructions.
     fn turns(said: Option<Said>, later: u64) -> [Turn; 3] {
         let mut nodes = Nodes::default();
         let first = nodes.want(0, "a");
@@ -160,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn one_pulls_and_the_others_take_it_from_there() {
+    fn one_node_pulls_and_the_others_download_from_it() {
         let then = |turn| [Turn::Pull, Turn::Wait, turn];
         assert_eq!(turns(None, SAY_EVERY_MS), then(Turn::Wait));
         assert_eq!(turns(Some(Said::Has), SAY_EVERY_MS), then(Turn::Take));
     }
 
     #[test]
-    fn nobody_waits_for_who_failed_fell_silent_or_is_slow() {
+    fn no_node_waits_for_a_failed_silent_or_slow_puller() {
         let then = [Turn::Pull, Turn::Wait, Turn::Pull];
         assert_eq!(turns(Some(Said::Failed), SAY_EVERY_MS), then);
         assert_eq!(turns(None, SILENT_MS), then);
@@ -181,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_first_again_and_again_has_one_turn() {
+    fn repeated_requests_do_not_renew_the_pull_lease() {
         let mut nodes = Nodes::default();
         for now in (0..PULL_MS).step_by(SILENT_MS as usize) {
             assert_eq!(nodes.want(now, "a"), Turn::Pull);
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn another_try_of_who_failed_keeps_nobody_waiting() {
+    fn a_retry_after_a_failure_does_not_make_others_wait() {
         let mut nodes = Nodes::default();
         for said in [Said::Wants, Said::Failed, Said::Wants] {
             assert_eq!(nodes.say(0, "a", said), Turn::Pull);
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn who_began_under_another_leader_gives_it_to_all() {
+    fn a_pull_started_under_a_previous_leader_is_shared() {
         let mut nodes = Nodes::default();
         assert_eq!(nodes.want(0, "a"), Turn::Pull);
         assert_eq!(nodes.want(0, "b"), Turn::Wait);
@@ -211,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_to_run_it_keeps_nobody_waiting() {
+    fn a_node_without_a_task_for_the_image_cannot_block_others() {
         let mut nodes = Nodes::default();
         for said in [Said::Wants, Said::Has] {
             let thief = NodeId::from("thief");

@@ -1,30 +1,30 @@
-//! The only source of chance: a generator seeded at construction.
+//! The crate's only source of randomness: a generator seeded at construction.
 
 use crate::model::{ID_LEN, base36};
 use rand_chacha::ChaCha20Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
-/// Ids and secrets; cryptographically strong if its seed is secret.
+/// Generates ids and secrets. Cryptographically strong if the seed is secret.
 #[derive(Debug)]
 pub struct Random(ChaCha20Rng);
 
 impl Random {
-    /// Everything that comes of it follows from the seed.
+    /// Creates a generator whose output is fully determined by `seed`.
     pub fn new(seed: [u8; 32]) -> Self {
         Self(ChaCha20Rng::from_seed(seed))
     }
 
-    /// An id of a cluster object.
+    /// Returns a new id for a cluster object.
     pub(crate) fn id(&mut self) -> String {
         self.digits(ID_LEN)
     }
 
-    /// `len` digits of base 36.
+    /// Returns `len` random base 36 digits.
     pub(crate) fn digits(&mut self, len: usize) -> String {
         base36(|| self.0.next_u32(), len)
     }
 
-    /// Bytes of a key, or of another seed.
+    /// Returns 32 random bytes for a key or a seed.
     pub(crate) fn key(&mut self) -> [u8; 32] {
         let mut bytes = [0; 32];
         self.0.fill_bytes(&mut bytes);
@@ -35,8 +35,8 @@ impl Random {
         self.0.next_u64()
     }
 
-    /// Below `bound`, which is small against 2^64, so that no value is
-    /// noticeably likelier.
+    /// Returns a number below `bound`. The modulo bias is negligible as long as `bound` is much
+    /// smaller than 2^64.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         (self.word() % bound.max(1) as u64) as usize
     }

@@ -1,75 +1,74 @@
-//! Which nodes are in reach, and where: what connections and gossip say.
+//! Tracks the liveness and addresses of other nodes, from connections and gossip. This state is
+//! never persisted.
 //!
-//! **Invariant:** what this node has heard nothing about is unknown for a
-//! while, and only then down: whoever begins to look must not take the living
-//! for dead. Nothing here is ever written down.
+//! Invariant: a node with no information is `Unknown` for a grace period before it becomes `Down`,
+//! so that a new observer does not declare live nodes dead.
 
 use crate::model::*;
 use crate::touched::Touched;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// How long nodes that are not heard of are unknown and not yet down, in
-/// milliseconds: they need to find a new leader, and gossip needs two rounds.
+/// How long a node with no information stays `Unknown` before it becomes `Down`, in milliseconds.
+/// Nodes need time to find a new leader, and gossip needs two rounds.
 const GRACE_MS: u64 = 10_000;
 
-/// How long a node that said that it is back soon is neither up nor down, in
-/// milliseconds: an agent is replaced in a second or two, and a board with a
-/// slow card boots in half a minute.
+/// How long a node that announced a restart stays `Unknown`, in milliseconds. An agent upgrade
+/// takes a second or two, and a reboot from a slow SD card takes half a minute.
 const BACK_SOON_MS: u64 = 30_000;
 
-/// How long it may take until others bring word of what a node took up just
-/// before the leader lost it, in milliseconds: news are there within a second,
-/// and what got lost of them with the next comparison of records.
+/// Time for gossip to report the tasks that a node accepted just before the leader lost its
+/// connection, in milliseconds. Updates arrive within a second, and lost ones with the next
+/// comparison of records.
 const HEARSAY_MS: u64 = 6_000;
 
-/// Nodes that gossip spoke of; with more, those that are down are forgotten.
-/// Somebody may invent some.
+/// Maximum number of nodes learned from gossip, which can name nodes that do not exist. At the
+/// limit, down nodes are evicted.
 const HEARD_MAX: usize = 16_384;
 
-/// Nodes whose key two boards have: more are a broken batch of cards, which
-/// one message is enough for.
+/// Maximum number of tracked duplicate node keys. More suggest a batch of cloned disks, for which
+/// one message is enough.
 const DOUBLES_MAX: usize = 64;
-/// For how long it is said that two boards have one key, since both were heard
-/// last, in milliseconds: the younger is silent once it knows.
+/// How long a duplicate key is reported after both hosts were last seen, in milliseconds. The newer
+/// host goes silent once it learns of the conflict.
 const DOUBLE_MS: u64 = 3_600_000;
 
-/// What is known of the others.
+/// This node's view of the other nodes' liveness.
 #[derive(Debug, Default)]
 pub(crate) struct Reach {
     own: Option<NodeId>,
     links: BTreeMap<NodeId, SocketAddr>,
-    /// Where gossip says that nodes are; it says then, too, who is up.
+    /// Node addresses from gossip. While gossip is active, it also determines which nodes are up.
     heard: BTreeMap<NodeId, SocketAddr>,
     is_gossiping: bool,
-    /// Two boards have its key; it is said until then.
+    /// Nodes whose key is used by two hosts, with the expiry of the warning and both addresses.
     doubles: BTreeMap<NodeId, (Millis, [SocketAddr; 2])>,
     up: BTreeSet<NodeId>,
-    /// Said itself that it goes, or was seen to be gone.
+    /// Nodes that announced their departure or were detected as down.
     gone: BTreeSet<NodeId>,
-    /// Said that it is back soon, and is waited for until then.
+    /// Nodes that announced a restart, with the deadline for their return.
     expected: BTreeMap<NodeId, Millis>,
-    /// Fell silent, and keeps its tasks until then.
+    /// Nodes that stopped responding, with the time until which they keep their tasks.
     missed: BTreeMap<NodeId, Millis>,
-    /// Answer nothing to this node, which leads, whoever else reaches them.
+    /// Nodes that do not respond to this node as leader, even if others can reach them.
     silent: BTreeSet<NodeId>,
-    /// Of those, who has no connection since a moment ago: until then others may
-    /// bring word of what arrived.
+    /// Silent nodes that recently lost their connection, with the time until which gossip may still
+    /// report what they received.
     hearsay: BTreeMap<NodeId, Millis>,
-    /// Until then, who is not heard of is unknown.
+    /// End of the grace period in which nodes with no information are `Unknown`.
     grace_until: Option<Millis>,
-    /// Whose state or address may be another one since somebody asked.
+    /// Nodes whose state or address may have changed since the last `take_touched`.
     touched: Touched,
 }
 
 impl Reach {
-    /// What `node` knows at its start.
+    /// Creates the initial view of `node`, in which only the node itself is up.
     pub(crate) fn of(node: Option<NodeId>) -> Self {
         let mut reach = Self::default();
         reach.become_node(node);
         reach
     }
-    /// This node is that one, or none.
+    /// Resets the view and sets this node's id.
     pub(crate) fn become_node(&mut self, own: Option<NodeId>) {
         *self = Self {
             up: own.iter().cloned().collect(),
@@ -79,13 +78,13 @@ impl Reach {
         };
     }
 
-    /// It begins to matter who is there.
+    /// Starts the grace period and marks all nodes as changed.
     pub(crate) fn watch(&mut self, now: Millis) {
         self.touched = Touched::all();
         self.grace_until = Some(now.plus(GRACE_MS));
     }
 
-    /// A connection to it is up. Returns whether that is news.
+    /// Records a connection to `node`. Returns true if this marks the node as up.
     pub(crate) fn link(&mut self, node: NodeId, addr: SocketAddr) -> bool {
         self.links.insert(node.clone(), addr);
         self.hearsay.remove(&node);
@@ -100,12 +99,13 @@ impl Reach {
         self.up.insert(node)
     }
 
-    /// Gossip says who is there from now on.
+    /// Makes gossip, instead of connections, the source of liveness.
     pub(crate) fn gossips(&mut self) {
         self.is_gossiping = true;
     }
 
-    /// Gossip says that it is up, and where. Returns whether that is news.
+    /// Records that gossip reports `node` as up at `addr`. Returns true if its state or address
+    /// changed.
     pub(crate) fn hear(&mut self, node: NodeId, addr: SocketAddr) -> bool {
         self.touch(&node);
         self.gone.remove(&node);
@@ -120,20 +120,20 @@ impl Reach {
         if before.is_some_and(|before| before != addr)
             && let Some(link) = self.links.get_mut(&node)
         {
-            // A connection moves along, and nobody says so.
+            // A connection migrates to the new address without any event.
             *link = addr;
         }
         before != Some(addr) || is_new
     }
 
-    /// Two boards have its key.
+    /// Records that two hosts use the key of `node`.
     pub(crate) fn note_double(&mut self, now: Millis, node: NodeId, addrs: [SocketAddr; 2]) {
         if self.doubles.len() < DOUBLES_MAX || self.doubles.contains_key(&node) {
             self.doubles.insert(node, (now.plus(DOUBLE_MS), addrs));
         }
     }
 
-    /// It says whether it is back soon. Returns whether that may matter.
+    /// Records whether `node` has announced a restart. Returns true if that changed.
     pub(crate) fn expect(&mut self, now: Millis, node: &NodeId, is_back_soon: bool) -> bool {
         if self.expected.contains_key(node) == is_back_soon || self.own.as_ref() == Some(node) {
             return false;
@@ -146,7 +146,7 @@ impl Reach {
         true
     }
 
-    /// Whether it answers this node, which leads.
+    /// Records whether `node` fails to respond to this node as leader.
     pub(crate) fn note_silent(&mut self, now: Millis, node: &NodeId, is_silent: bool) {
         let is_news = match is_silent {
             true => self.silent.insert(node.clone()),
@@ -162,32 +162,33 @@ impl Reach {
         }
         self.touch(node);
     }
-    /// Whether others reach it, and this node does not.
+    /// Returns true if other nodes can reach `node` but this one cannot.
     pub(crate) fn is_silent(&self, node: &NodeId) -> bool {
         self.silent.contains(node) && self.is_up(node)
     }
-    /// The same, and what it has not been heard to have it never got. With a
-    /// connection it may yet arrive.
+    /// Like `is_silent`, but also certain that the node never received the assignments that it has
+    /// not reported. While a connection exists, they may still arrive.
     pub(crate) fn is_lost(&self, node: &NodeId) -> bool {
         let may_have_it = self.is_linked(node) || self.hearsay.contains_key(node);
         self.is_silent(node) && !may_have_it && !self.expected.contains_key(node)
     }
-    /// Another node leads, and finds out for itself.
+    /// Clears the silent nodes when another node becomes leader, which detects them itself.
     pub(crate) fn forget_silent(&mut self) {
         self.silent.clear();
         self.hearsay.clear();
     }
 
-    /// Whether there is a connection to it.
+    /// Returns true if there is a connection to `node`.
     pub(crate) fn is_linked(&self, node: &NodeId) -> bool {
         self.links.contains_key(node)
     }
-    /// Where gossip says that it is.
+    /// Returns the node's address according to gossip.
     pub(crate) fn heard(&self, node: &NodeId) -> Option<SocketAddr> {
         self.heard.get(node).copied()
     }
 
-    /// The last connection to it is gone. Returns whether that is news.
+    /// Records that the last connection to `node` closed. Returns true if this marks the node as
+    /// gone.
     pub(crate) fn unlink(&mut self, now: Millis, node: &NodeId) -> bool {
         if self.links.remove(node).is_some() && self.silent.contains(node) {
             self.hearsay.insert(node.clone(), now.plus(HEARSAY_MS));
@@ -195,7 +196,7 @@ impl Reach {
         !self.is_gossiping && self.leave(node)
     }
 
-    /// It goes on purpose. Returns whether that is news.
+    /// Marks `node` as gone. Returns true if it was up.
     pub(crate) fn leave(&mut self, node: &NodeId) -> bool {
         let is_news = self.own.as_ref() != Some(node) && self.up.remove(node);
         if is_news {
@@ -205,8 +206,8 @@ impl Reach {
         is_news
     }
 
-    /// Keeps a silent node `Unknown`, and its tasks in place, at least until then.
-    /// Returns whether its state changes.
+    /// Keeps an unresponsive node `Unknown` until at least `until`, so that its tasks are not
+    /// rescheduled. Returns true if its state changes.
     pub(crate) fn miss(&mut self, node: &NodeId, until: Millis) -> bool {
         if !self.gone.contains(node) {
             return false;
@@ -227,7 +228,7 @@ impl Reach {
         self.gone.contains(node)
     }
 
-    /// Forgets a node.
+    /// Drops all state about `node`, unless it is this node.
     pub(crate) fn forget(&mut self, node: &NodeId) {
         if self.own.as_ref() != Some(node) {
             self.touch(node);
@@ -243,7 +244,7 @@ impl Reach {
         }
     }
 
-    /// A time to wait may be over. Returns whether one is just now.
+    /// Expires deadlines. Returns true if that may have changed a node's state.
     pub(crate) fn wake(&mut self, now: Millis) -> bool {
         self.doubles.retain(|_, (until, _)| *until > now);
         let mut over: Vec<NodeId> = Vec::new();
@@ -267,7 +268,7 @@ impl Reach {
         doubles.chain(waits).chain(self.grace_until).min()
     }
 
-    /// Whose state or address may be another one since the last call.
+    /// Returns the nodes whose state or address may have changed since the last call.
     pub(crate) fn take_touched(&mut self) -> Touched {
         std::mem::take(&mut self.touched)
     }
@@ -283,7 +284,7 @@ impl Reach {
     pub(crate) fn is_down(&self, node: &NodeId) -> bool {
         self.state(node) == NodeState::Down
     }
-    /// Where packets of it came from last.
+    /// Returns the node's latest address, from its connection or else from gossip.
     pub(crate) fn addr(&self, node: &NodeId) -> Option<SocketAddr> {
         let link = self.links.get(node);
         link.or_else(|| self.heard.get(node)).copied()
@@ -291,7 +292,7 @@ impl Reach {
 
     pub(crate) fn state(&self, node: &NodeId) -> NodeState {
         if self.expected.contains_key(node) || self.is_silent(node) {
-            // Also while nobody misses it yet: nothing new is to go there.
+            // This applies even while the node is still up, so that it gets no new tasks.
             NodeState::Unknown
         } else if self.is_up(node) {
             NodeState::Ready
@@ -304,7 +305,7 @@ impl Reach {
         }
     }
 
-    /// What there is to say about that state, for people.
+    /// Returns the human-readable status message for the node's state.
     pub(crate) fn message(&self, node: &NodeId) -> String {
         if let Some((_, [one, other])) = self.doubles.get(node) {
             return format!(
@@ -339,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_the_leader_gets_nothing_new() {
+    fn a_node_that_does_not_respond_to_the_leader_is_unknown() {
         let (mut reach, node) = (Reach::default(), NodeId::from("n"));
         reach.hear(node.clone(), addr());
         assert_eq!(reach.state(&node), NodeState::Ready);
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_is_lost_once_others_had_the_time_to_speak_of_it() {
+    fn a_silent_node_is_lost_only_after_gossip_had_time_to_report() {
         let (mut reach, node) = (Reach::default(), NodeId::from("n"));
         reach.gossips();
         reach.hear(node.clone(), addr());
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_made_up_is_forgotten_again() {
+    fn down_nodes_are_evicted_at_the_gossip_limit() {
         let (mut reach, real) = (Reach::default(), NodeId::from("real"));
         reach.hear(real.clone(), addr());
         for number in 0..=HEARD_MAX {

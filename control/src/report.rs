@@ -1,33 +1,33 @@
-//! A node's reports to its leader: what is new goes out at once, one report at
-//! a time, and again until the leader has it.
+//! Sends a node's status reports to the leader. Changes go out immediately, with one report in
+//! flight at a time, and are retried until acknowledged.
 //!
-//! **Invariant:** whatever is not acknowledged is said again; a leader that is
-//! new, or has lost count, is told the whole. Without news it is silent.
+//! Invariant: unacknowledged content is always resent. A new leader, or one that has lost track,
+//! gets a full report. Nothing is sent while nothing changes.
 
 use crate::model::*;
 use crate::wire::{Report, Reported};
 use std::collections::BTreeSet;
 
-/// First pause before a report is sent again, in milliseconds: several round
-/// trips over a slow link. Doubled each time.
+/// Initial retry interval in milliseconds: several round trips on a slow link. Doubles with each
+/// retry.
 const PAUSE_MS_MIN: u64 = 500;
-/// Longest pause, in milliseconds: a leader that comes back is told within
-/// that time even if nobody notices that it is back.
+/// Maximum retry interval in milliseconds. A returning leader gets a report within this time, even
+/// if its return goes undetected.
 const PAUSE_MS_MAX: u64 = 15_000;
 
-/// What a report is made of, as it is now.
+/// The node's current state, from which a report is built.
 pub(crate) struct Facts<'a> {
     pub(crate) about: &'a NodeDescription,
     pub(crate) role: NodeRole,
     pub(crate) generation: u64,
     pub(crate) bulletin: u64,
-    /// Everything that anything is seen of.
+    /// Lists every assignment that has observed state.
     pub(crate) all: &'a dyn Fn() -> Vec<AssignmentId>,
     pub(crate) seen: &'a dyn Fn(&AssignmentId) -> Option<Seen>,
     pub(crate) load: &'a dyn Fn(&AssignmentId) -> Option<TaskLoad>,
 }
 
-/// What was said, and what is to be said.
+/// Tracks the report in flight and the changes not yet sent.
 #[derive(Debug, Default)]
 pub(crate) struct Reporter {
     leader: Option<NodeId>,
@@ -37,12 +37,12 @@ pub(crate) struct Reporter {
     pause_ms: u64,
 }
 
-/// What a report is about.
+/// The changes that a report covers.
 #[derive(Debug, Default)]
 struct News {
     is_whole: bool,
     is_about: bool,
-    /// What this node has been told, or what it may be, is something else.
+    /// The node's assignment generation, bulletin version or role may have changed.
     is_told: bool,
     changed: BTreeSet<AssignmentId>,
 }
@@ -56,14 +56,15 @@ struct Flight {
     again_at: Millis,
 }
 
-/// Whether a report left its node before another one, which says all of it anew.
+/// Returns true if report `number` was superseded by report `by`, sent later by the same process.
 pub(crate) fn is_overtaken(number: u64, by: u64) -> bool {
     let start = number >> u32::BITS;
     start != 0 && start == by >> u32::BITS && number < by
 }
 
 impl Reporter {
-    /// `chance` tells this start's reports, and their answers, from an earlier one's.
+    /// `chance` is a random value that distinguishes this process's reports and acknowledgements
+    /// from those of an earlier process.
     pub(crate) fn new(chance: u64) -> Self {
         Self {
             number: chance << u32::BITS,
@@ -71,7 +72,7 @@ impl Reporter {
         }
     }
 
-    /// Reports go there from now on, beginning with the whole.
+    /// Sets the leader to report to. The next report is a full one.
     pub(crate) fn follow(&mut self, leader: Option<NodeId>) {
         self.leader = leader;
         self.flight = None;
@@ -96,8 +97,8 @@ impl Reporter {
         self.news.is_told = true;
     }
 
-    /// A new connection to `node`: what was under way may be lost, and this
-    /// node may be somebody else on it, as its new certificate says.
+    /// Resends immediately if the new connection is to the leader. The report in flight may be
+    /// lost, and this node may now have a certificate with a different role.
     pub(crate) fn linked(&mut self, node: &NodeId) {
         if self.leader.as_ref() == Some(node) {
             self.pause_ms = 0;
@@ -106,8 +107,7 @@ impl Reporter {
         }
     }
 
-    /// The leader has it. Returns when that was said, if it was the last that
-    /// was.
+    /// Handles an acknowledgement. Returns the report's send time if it is the one in flight.
     pub(crate) fn acknowledged(&mut self, reported: Reported) -> Option<Millis> {
         if reported.wants_whole {
             self.news.is_whole = true;
@@ -119,8 +119,7 @@ impl Reporter {
         Some(said_at)
     }
 
-    /// What was said and is not acknowledged becomes news again, when it is
-    /// due. Returns whether it was.
+    /// Requeues the report in flight if its retry is due. Returns true if so.
     pub(crate) fn wake(&mut self, now: Millis) -> bool {
         let is_due = |flight: &Flight| flight.again_at <= now;
         let is_due = self.flight.as_ref().is_some_and(is_due);
@@ -130,17 +129,17 @@ impl Reporter {
         is_due
     }
 
-    /// Whether who is asked has left every try unanswered, up to the longest pause.
+    /// Returns true if the retry interval has reached its maximum without a response.
     pub(crate) fn has_waited_long(&self) -> bool {
         self.pause_ms >= PAUSE_MS_MAX
     }
 
-    /// When something comes due.
+    /// Returns the time of the next retry.
     pub(crate) fn due(&self) -> Option<Millis> {
         self.flight.as_ref().map(|flight| flight.again_at)
     }
 
-    /// The next report and whom it is for, if there is anything to say.
+    /// Returns the next report and its recipient, if there are changes and no report is in flight.
     pub(crate) fn next(&mut self, now: Millis, facts: &Facts<'_>) -> Option<(NodeId, Report)> {
         let leader = self.leader.clone()?;
         if self.flight.is_some() || self.news.is_empty() {
@@ -227,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_acknowledged_is_said_again() {
+    fn unacknowledged_reports_are_resent() {
         let mut reporter = Reporter::default();
         assert_eq!(next(&mut reporter, 0), None, "there is nobody to tell");
         reporter.follow(Some("m".into()));
@@ -257,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_lost_count_is_told_the_whole() {
+    fn a_full_report_is_sent_when_the_leader_requests_one() {
         let mut reporter = Reporter::default();
         reporter.follow(Some("m".into()));
         let first = next(&mut reporter, 0).unwrap();

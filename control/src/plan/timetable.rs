@@ -1,24 +1,23 @@
-//! Jobs that run by a timetable: when it is time, another run begins.
+//! Starts the runs of scheduled (cron) jobs when they are due.
 //!
-//! What time it is, the leader's clock says, unless it cannot be right: then
-//! jobs wait until it is.
+//! The leader's wall clock is the time source. While that clock is implausible, jobs wait.
 
 use super::*;
 use crate::calendar::{Due, Timetable};
 
-/// Before 2025 there was no skep: a clock that says so was never set. In seconds
-/// since 1970.
+/// 2025-01-01 in seconds since 1970. skep did not exist before then, so an earlier clock was never
+/// set.
 const SET_SINCE: i64 = 1_735_689_600;
-/// By how much a clock may be behind what another manager's said already, in
-/// seconds, and be right.
+/// How far the clock may be behind the latest time in the cluster state and still be trusted, in
+/// seconds.
 const BEHIND_MAX: i64 = 60;
-/// What is ahead by more than that, in seconds, a wrong clock said once: it would
-/// hold up jobs for ever.
+/// A stored time further ahead than this many seconds came from a wrong clock. It is ignored, or it
+/// would block jobs indefinitely.
 const WRONG: i64 = 366 * 86_400;
-/// How long a plan trusts the clock to go on evenly, in milliseconds: one that is
-/// set meanwhile makes a run late by so much.
+/// Maximum interval between checks of the wall clock, in milliseconds. A clock step delays a run by
+/// at most this long.
 const LOOK_MS: u64 = 60_000;
-/// How often it is said that a job waits for the clock, in milliseconds.
+/// Interval between warnings that a job is waiting for a valid clock, in milliseconds.
 const SAY_MS: u64 = 3_600_000;
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
@@ -28,7 +27,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         else {
             continue;
         };
-        // What is in the tables was checked.
+        // Stored labels were validated on submission.
         let Ok(Some(table)) = Timetable::of(&service.spec.labels) else {
             continue;
         };
@@ -54,7 +53,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                 begin(draft, service, job);
                 continue;
             }
-            // The end of the run before brings the service back here.
+            // The service is replanned when the previous run ends.
             Due::Now | Due::Never => LOOK_MS,
             Due::At(due) => (due - now).unsigned_abs().saturating_mul(1000),
         };
@@ -62,7 +61,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     }
 }
 
-/// The time in seconds since 1970, if this node knows.
+/// Returns the time in seconds since 1970, or `None` if this node's clock is implausible.
 fn agreed(world: World<'_>) -> Option<i64> {
     let now = world.wall.seconds();
     let ahead = world.state.time().seconds() - now;

@@ -1,15 +1,14 @@
-//! Containers without a service on networks of the cluster: `run --network`.
+//! Attaches standalone containers to cluster networks (`run --network`).
 
 use super::*;
 use crate::allocate::{self, Allocator};
 use crate::state::not_found;
 use std::net::IpAddr;
 
-/// Containers without a service on the cluster's networks: every node is told
-/// of each.
+/// Maximum number of standalone container attachments. Every node receives each of them.
 const ATTACHMENTS_MAX: usize = 4096;
 
-/// What a node asks for one of its containers.
+/// A node's request to attach one of its containers to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Attach {
@@ -17,7 +16,7 @@ pub struct Attach {
     pub network: String,
     pub node: NodeId,
     pub container: ContainerId,
-    /// Those that the user chose, one a family at most.
+    /// Addresses chosen by the user, at most one per family.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -64,8 +63,8 @@ pub(super) fn attach(context: &mut Context<'_>, wanted: &Attach) -> Outcome {
     })
 }
 
-/// A container is one node's: a stolen other one that put it on a further
-/// network would keep the owner from taking it off.
+/// Rejects the request if another node has attached the container. Otherwise a compromised node
+/// could attach it to a further network and prevent the owner from detaching it.
 fn check_owner(state: &State, wanted: &Attach) -> Result<(), Refusal> {
     let mut attached = state.attachments();
     let others = attached.find(|of| of.container == wanted.container && of.node != wanted.node);
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_of_one_node_is_put_on_no_network_by_another() {
+    fn a_node_cannot_attach_the_container_of_another_node() {
         let network = |id: &str| {
             let mut network = Network {
                 id: id.into(),

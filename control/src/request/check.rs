@@ -1,4 +1,4 @@
-//! What makes a spec wrong, in Docker's words. Looks at the spec alone.
+//! Validates specs, with Docker's error messages. Does not use the cluster state.
 
 use super::Refusal;
 use crate::calendar::Timetable;
@@ -16,8 +16,8 @@ const MEMORY_BYTES_MIN: i64 = 4 << 20;
 const NANO_CPUS_MIN: i64 = 1_000_000;
 /// Longest name of a service, network or node.
 const NAME_LEN_MAX: usize = 63;
-/// Most replicas of one service: the size that planning is measured at. A slip
-/// of the finger is not to fill the log.
+/// Maximum replicas of one service, and the size at which the planner is benchmarked. Prevents a
+/// typo from filling the log.
 const REPLICAS_MAX: u64 = 100_000;
 /// Shortest interval of a health check: Docker's 1 ms.
 const HEALTH_NANOS_MIN: i64 = 1_000_000;
@@ -47,8 +47,8 @@ fn is_dns_name(name: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
 }
 
-/// `before` is the service's current spec. What an older version accepted of it
-/// is not checked again, so that the service can always be scaled down.
+/// Validates a service spec. `before` is the current spec. Parts of it that an older version
+/// accepted are not checked again, so that the service can always be scaled down.
 pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Refusal> {
     name(&spec.name)?;
     let runtime = spec.task_template.runtime.as_str();
@@ -82,7 +82,7 @@ pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Resul
     suited(spec)
 }
 
-/// Labels that not every service may have.
+/// Validates the labels that apply only to some service modes or networks.
 fn suited(spec: &ServiceSpec) -> Result<(), Refusal> {
     let wrong = |message: &str| Err(Refusal::invalid(message));
     let scale = Autoscale::of(&spec.labels).map_err(Refusal::invalid)?;
@@ -106,7 +106,7 @@ fn suited(spec: &ServiceSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Labels of services that are heeded somewhere, and how families of them begin.
+/// The known service labels. `FAMILIES` lists the known label prefixes.
 const HEEDED: [&str; 12] = [
     DEPENDS_LABEL,
     DEVICES_LABEL,
@@ -123,8 +123,7 @@ const HEEDED: [&str; 12] = [
 ];
 const FAMILIES: [&str; 3] = [AUTOSCALE_PREFIX, PUBLISH_LABEL, "skep.schedule"];
 
-/// Warns of labels that are misspelt: they are kept, and would do nothing in
-/// silence.
+/// Returns warnings for unknown `skep.` labels, which are stored but would silently have no effect.
 pub(super) fn unheeded(labels: &Labels) -> impl Iterator<Item = String> {
     let unheeded = labels.keys().filter(|label| {
         label.starts_with("skep.")
@@ -136,7 +135,7 @@ pub(super) fn unheeded(labels: &Labels) -> impl Iterator<Item = String> {
     })
 }
 
-/// Labels that mean something here.
+/// Validates the values of skep's own labels.
 fn keys(labels: &Labels) -> Result<(), Refusal> {
     let wrong = |label: &str, why: &str| Refusal::invalid(format!("label {label}: {why}"));
     DeviceMapping::of_service(labels).map_err(|why| wrong(DEVICES_LABEL, &why))?;
@@ -251,7 +250,7 @@ fn not_negative(what: &str, nanos: Option<i64>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Docker's; what a node cannot mount, it says itself.
+/// Docker's mount types. A node reports those that it cannot mount.
 const MOUNT_TYPES: &[&str] = &["", "bind", "volume", "tmpfs", "npipe", "cluster", "image"];
 
 fn container(spec: &ContainerSpec) -> Result<(), Refusal> {
@@ -303,7 +302,7 @@ fn container(spec: &ContainerSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses text that would add a line to the task's `hosts` or `resolv.conf`.
+/// Rejects text that would add a line to the task's `hosts` or `resolv.conf`.
 fn lines(spec: &ContainerSpec) -> Result<(), Refusal> {
     let dns = spec.dns_config.iter();
     let dns = dns.flat_map(|of| of.nameservers.iter().chain(&of.search).chain(&of.options));
@@ -403,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn misspelt_labels_are_warned_of() {
+    fn misspelt_labels_produce_a_warning() {
         let labels = [
             "skep.stiky",
             "skep.sticky",
@@ -421,12 +420,12 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_spec_is_right() {
+    fn accepts_a_minimal_spec() {
         assert_eq!(service(&spec(), None), Ok(()));
     }
 
     #[test]
-    fn keys_are_read_when_they_come() {
+    fn rejects_invalid_label_values() {
         for (label, value, wanted) in [
             (
                 DEVICES_LABEL,
@@ -460,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_mounts_is_refused_at_once() {
+    fn rejects_image_mounts() {
         let mount = Mount {
             kind: "image".into(),
             source: "web:1".into(),

@@ -1,14 +1,14 @@
-//! Secrets and configs: kept, relabelled, removed, and named by services.
+//! Creates, updates and removes secrets and configs, and validates services' references to them.
 
 use super::*;
 
-/// Longest name of one: Swarm's.
+/// Maximum name length, as in Swarm.
 const NAME_LEN_MAX: usize = 64;
-/// Content of all together, in bytes, with services' logins for registries. Each
-/// manager has it in memory and in its log, and hands it on with all tables in
-/// one frame, of 64 MiB at most: who is late or new could not follow beyond that.
+/// Maximum total size of all secrets, configs and registry logins, in bytes. Every manager holds
+/// them in memory and in its log. A snapshot is sent in one frame of at most 64 MiB, and beyond
+/// that a new or lagging manager could not catch up.
 pub(super) const ALL_BYTES_MAX: usize = 32 << 20;
-/// The only language of templates.
+/// The only supported template driver.
 const GOLANG: &str = "golang";
 
 pub(super) fn create(context: &mut Context<'_>, kind: FileKind, spec: FileSpec) -> Outcome {
@@ -32,8 +32,8 @@ pub(super) fn create(context: &mut Context<'_>, kind: FileKind, spec: FileSpec) 
     })
 }
 
-/// `spec` may leave the content out, as clients do that cannot read it. Other
-/// content takes the place of what is there only where the user said so.
+/// Updates a secret or config. `spec` may omit the content, as clients do that cannot read it. New
+/// content is accepted only with the rotation label.
 pub(super) fn update(
     context: &mut Context<'_>,
     kind: FileKind,
@@ -68,8 +68,8 @@ pub(super) fn update(
     })
 }
 
-/// Another file takes over the name. The one before stays for those who run with
-/// it, and for going back, until [`outdated`] finds it.
+/// Creates a new file under the current name. The previous version is renamed and kept for running
+/// tasks and rollbacks, until [`outdated`] removes it.
 fn rotate(context: &mut Context<'_>, current: &StoredFile, spec: FileSpec) -> Accepted {
     let name = &spec.name;
     let mut older = current.clone();
@@ -86,7 +86,7 @@ fn rotate(context: &mut Context<'_>, current: &StoredFile, spec: FileSpec) -> Ac
         spec,
     };
     Accepted {
-        // In this order: the name is free when the newer comes.
+        // Order matters: the rename frees the name for the new file.
         changes: [older, newer]
             .map(|file| Change::PutFile(Box::new(file)))
             .into(),
@@ -94,8 +94,8 @@ fn rotate(context: &mut Context<'_>, current: &StoredFile, spec: FileSpec) -> Ac
     }
 }
 
-/// Lets go of older versions that nothing names once `service` is what it is
-/// now: no service, what one would go back to, nor a task.
+/// Removes superseded versions that no service spec, previous spec or revision references once
+/// `service` is stored.
 pub(super) fn outdated(state: &State, service: &Service) -> Vec<Change> {
     let older = [FileKind::Secret, FileKind::Config]
         .into_iter()
@@ -142,7 +142,7 @@ pub(super) fn remove(context: &Context<'_>, kind: FileKind, argument: &str) -> O
     })
 }
 
-/// What a service names is there, and no two of it are at one place.
+/// Checks that every referenced secret and config exists and that their targets do not conflict.
 pub(super) fn check_named(state: &State, spec: &ContainerSpec) -> Result<(), Refusal> {
     for kind in [FileKind::Secret, FileKind::Config] {
         let noun = kind.noun();
@@ -211,7 +211,7 @@ fn check(kind: FileKind, spec: &FileSpec) -> Result<(), Refusal> {
     }
 }
 
-/// So many bytes more are not too many.
+/// Checks that `more` additional bytes fit within `ALL_BYTES_MAX`.
 pub(super) fn check_room(state: &State, more: usize) -> Result<(), Refusal> {
     let taken = state.file_bytes();
     if taken + more > ALL_BYTES_MAX {
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_together_have_room_for_so_much() {
+    fn total_file_size_is_limited() {
         let mut state = State::default();
         let mut file = StoredFile::default();
         file.spec.data = vec![7; ALL_BYTES_MAX - 10];

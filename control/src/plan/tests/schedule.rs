@@ -1,4 +1,4 @@
-//! swarmkit's scheduler, retold: which node, and why none.
+//! Tests of node selection and pending reasons, adapted from swarmkit's scheduler tests.
 
 use super::*;
 use crate::constraint::Eligibility;
@@ -64,7 +64,7 @@ fn what_does_not_fit_waits_and_says_why() {
 }
 
 #[test]
-fn a_task_goes_where_its_device_is_and_follows_it() {
+fn a_task_follows_its_device_from_node_to_node() {
     let mut stage = Stage::new(3);
     stage.create("radio", 1, |spec| {
         let labels = &mut spec.labels;
@@ -101,7 +101,7 @@ fn a_task_goes_where_its_device_is_and_follows_it() {
 }
 
 #[test]
-fn a_host_port_is_held_once_on_each_node() {
+fn a_host_port_allows_one_task_per_node() {
     let mut stage = Stage::new(2);
     stage.create("web", 3, |_| {});
     stage.publish("web", vec![host_port(8080)]);
@@ -153,7 +153,7 @@ fn every_filter_counts_the_nodes_it_rules_out() {
 }
 
 #[test]
-fn reservations_are_kept_even_of_what_only_stops() {
+fn a_stopping_task_keeps_its_reservation() {
     let mut stage = Stage::new(1);
     let half = |spec: &mut ServiceSpec| {
         spec.task_template.resources = reserve(|of| of.nano_cpus = 2 * SECOND);
@@ -175,7 +175,7 @@ fn reservations_are_kept_even_of_what_only_stops() {
 }
 
 #[test]
-fn a_task_that_waits_for_its_restart_keeps_its_place() {
+fn a_task_waiting_to_restart_keeps_its_reservation() {
     let mut stage = Stage::new(1);
     let all = |spec: &mut ServiceSpec| {
         spec.task_template.resources = reserve(|of| of.nano_cpus = 4 * SECOND);
@@ -189,7 +189,7 @@ fn a_task_that_waits_for_its_restart_keeps_its_place() {
 }
 
 #[test]
-fn generic_resources_are_counted_or_handed_out_by_name() {
+fn generic_resources_are_allocated_by_count_or_by_name() {
     let mut stage = Stage::new(2);
     stage.node(1, |node| {
         let all = &mut node.description.resources.generic_resources;
@@ -218,7 +218,7 @@ fn generic_resources_are_counted_or_handed_out_by_name() {
     stage.settle();
     let wanted = "no suitable node (insufficient resources on 2 nodes)";
     assert_eq!(stage.why(), wanted);
-    // What one gives back another gets.
+    // Released resources become available to other tasks.
     stage.update("web", |spec| spec.mode = replicas(2));
     stage.settle();
     stage.create("more", 1, |spec| {
@@ -231,7 +231,7 @@ fn generic_resources_are_counted_or_handed_out_by_name() {
 }
 
 #[test]
-fn a_global_service_goes_where_there_is_room() {
+fn a_global_service_runs_only_on_nodes_with_enough_resources() {
     let mut stage = Stage::new(3);
     stage.node(1, |node| node.description.resources.nano_cpus = SECOND);
     stage.create("agent", 0, |spec| {
@@ -244,7 +244,7 @@ fn a_global_service_goes_where_there_is_room() {
     assert_eq!(stage.per_node("agent"), [1, 1]);
     let why = "no suitable node (insufficient resources on 1 node)";
     assert_eq!(stage.unplaced(), [why]);
-    // A node that can hold only one at a time gets the new in place of the old.
+    // On a node that fits only one task, the old task stops before the new one starts.
     stage.update("agent", |spec| {
         spec.update_config = config(|of| {
             of.order = "start-first".into();
@@ -264,7 +264,7 @@ fn a_global_service_goes_where_there_is_room() {
 }
 
 #[test]
-fn a_global_service_keeps_its_task_where_the_new_one_cannot_be() {
+fn a_global_service_keeps_its_old_task_where_the_new_one_does_not_fit() {
     let mut stage = Stage::new(3);
     stage.node(1, |node| node.description.resources.nano_cpus = SECOND);
     stage.create("agent", 0, global);
@@ -295,7 +295,7 @@ fn a_global_service_keeps_its_task_where_the_new_one_cannot_be() {
 }
 
 #[test]
-fn a_global_service_takes_the_room_that_another_leaves() {
+fn a_global_service_uses_resources_that_another_service_frees() {
     let mut stage = Stage::new(2);
     stage.create("web", 1, |spec| {
         spec.task_template.resources = reserve(|of| of.nano_cpus = 3 * SECOND);
@@ -313,7 +313,7 @@ fn a_global_service_takes_the_room_that_another_leaves() {
 }
 
 #[test]
-fn a_global_service_says_where_its_image_does_not_run() {
+fn a_global_service_reports_nodes_with_an_unsupported_platform() {
     let mut stage = Stage::new(2);
     stage.node(1, |node| {
         node.description.platform.architecture = "x86_64".into()
@@ -334,14 +334,14 @@ fn a_global_service_says_where_its_image_does_not_run() {
 }
 
 #[test]
-fn an_image_for_arm_boards_goes_to_no_others() {
+fn an_arm_image_is_scheduled_only_on_arm_nodes() {
     let mut stage = Stage::new(3);
     for (number, machine) in [(1, "aarch64"), (2, "armv7l"), (3, "x86_64")] {
         stage.node(number, |node| {
             node.description.platform.architecture = machine.into();
         });
     }
-    // As Docker's client tells of arm64 and arm.
+    // This is how Docker's client reports arm64 and arm.
     let platforms = ["arm64", ""].map(|architecture| Platform {
         architecture: architecture.into(),
         os: "linux".into(),
@@ -357,7 +357,7 @@ fn an_image_for_arm_boards_goes_to_no_others() {
 }
 
 #[test]
-fn an_image_goes_ahead_to_the_nodes_that_get_tasks() {
+fn prefetch_eligibility_matches_the_nodes_that_get_tasks() {
     let mut stage = Stage::new(6);
     for number in 1..=5 {
         stage.label(number, "ssd", "yes");
@@ -392,7 +392,7 @@ fn an_image_goes_ahead_to_the_nodes_that_get_tasks() {
 }
 
 #[test]
-fn no_node_gets_more_replicas_than_it_may() {
+fn no_node_exceeds_max_replicas() {
     let mut stage = Stage::new(3);
     stage.create("web", 7, |spec| {
         spec.task_template.placement = place(|of| of.max_replicas = 2);
@@ -414,7 +414,7 @@ fn a_node_where_a_service_keeps_failing_comes_last() {
     stage.update("web", |spec| spec.mode = replicas(6));
     stage.plan();
     assert!(stage.on("web", 1) <= 1, "no new one goes there");
-    // Other services do not mind, nor does another revision, nor time.
+    // The failures do not affect other services, and they expire.
     stage.create("other", 3, |_| {});
     stage.settle();
     assert_eq!(stage.per_node("other"), [1, 1, 1]);
@@ -453,7 +453,7 @@ fn tasks_spread_over_nested_labels_and_around_full_branches() {
     assert_eq!(of(&stage, &[1]), 2);
     assert_eq!(of(&stage, &[2, 3]), 2);
     assert_eq!(of(&stage, &[4, 5]), 4);
-    // A branch that has no more room leaves the rest to the others.
+    // When a branch is full, the remaining tasks go to the other branches.
     let mut stage = Stage::new(3);
     stage.label(1, "zone", "a");
     stage.label(2, "zone", "b");
@@ -492,7 +492,7 @@ fn tasks_spread_over_the_values_of_a_label() {
 }
 
 #[test]
-fn what_a_node_says_that_it_has_may_be_anything() {
+fn extreme_node_capacities_do_not_overflow() {
     let mut stage = Stage::new(2);
     let asks = |spec: &mut ServiceSpec| {
         spec.task_template.resources = reserve(|of| {

@@ -1,4 +1,4 @@
-//! How many slots, and what becomes of them.
+//! Tests of slot creation, scaling and task history.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn replicas_fill_slots_from_one_and_spread() {
 }
 
 #[test]
-fn scaling_down_relieves_the_busiest_node_and_forgets_the_slots() {
+fn scaling_down_relieves_the_busiest_node_and_removes_the_slots() {
     let mut stage = Stage::new(2);
     stage.create("web", 6, |_| {});
     stage.settle();
@@ -39,7 +39,7 @@ fn scaling_down_relieves_the_busiest_node_and_forgets_the_slots() {
 }
 
 #[test]
-fn a_slot_that_comes_back_waits_for_its_old_process() {
+fn a_reused_slot_waits_for_its_old_task_to_stop() {
     let mut stage = Stage::new(1);
     stage.create("web", 1, |_| {});
     stage.settle();
@@ -86,7 +86,7 @@ fn a_global_service_follows_the_nodes() {
 }
 
 #[test]
-fn a_removed_service_goes_with_everything() {
+fn removing_a_service_removes_its_assignments_and_revisions() {
     let mut stage = Stage::new(2);
     stage.create("web", 3, |_| {});
     stage.settle();
@@ -97,7 +97,7 @@ fn a_removed_service_goes_with_everything() {
 }
 
 #[test]
-fn a_slot_keeps_its_history_and_no_more() {
+fn task_history_is_limited_to_five_per_slot() {
     let mut stage = Stage::new(1);
     stage.create("web", 1, |_| {});
     stage.settle();
@@ -114,7 +114,7 @@ fn a_slot_keeps_its_history_and_no_more() {
 }
 
 #[test]
-fn a_pass_over_nothing_does_not_end_the_rest_after_one_over_much() {
+fn a_cheap_pass_does_not_shorten_the_wait_after_an_expensive_one() {
     let mut stage = Stage::new(3);
     stage.create("web", 2_000, |_| {});
     stage.settle();
@@ -125,7 +125,7 @@ fn a_pass_over_nothing_does_not_end_the_rest_after_one_over_much() {
         planner.plan(stage.world(), &mut Random::new([3; 32]));
         planner.rests_until
     };
-    // A new planner looks at everything; then reports come in, one by one.
+    // A new planner examines everything. Then reports arrive one by one.
     let rests_until = looks(&stage);
     assert!(rests_until >= stage.now.plus(20));
     for _ in 0..3 {
