@@ -1,20 +1,21 @@
-//! Which subnets a network of the cluster gets: what was asked for, checked in
-//! Docker's words, and what was left open, cut out of the cluster's pools.
+//! Allocates the subnets of cluster networks. Validates requested subnets with Docker's error
+//! messages, and takes missing ones from the cluster's address pools.
 
 use super::*;
 use crate::subnet::{Subnet, number};
 use std::net::IpAddr;
 
-/// Where subnets come from unless the cluster says otherwise: Docker's.
+/// Docker's default address pool.
 const POOL: &str = "10.0.0.0/8";
 
-/// Subnets of one network: each is looked at for every address.
+/// Maximum subnets per network. Every address allocation scans all of them.
 const SUBNETS_MAX: usize = 64;
 
-/// Length of the prefix that a node's LAN is taken to have: nobody tells it.
+/// Assumed prefix length of a node's LAN, since nodes do not report it.
 const LAN_BITS: u32 = 24;
 
-/// The pools of a cluster and the prefix length of its subnets.
+/// Validates a cluster's address pools and subnet prefix length, and returns them with defaults
+/// filled in.
 pub(super) fn check_pools(pools: &[String], asked: u32) -> Result<(Vec<String>, u32), Refusal> {
     let size = swarm::subnet_size(asked);
     let mut blocks: Vec<Subnet> = Vec::new();
@@ -41,20 +42,18 @@ pub(super) fn check_pools(pools: &[String], asked: u32) -> Result<(Vec<String>, 
     Ok((pools, size))
 }
 
-/// The LANs that nodes at these addresses are on. An overlay that has the
-/// addresses of one would cut its nodes off. IPv6 needs none: what is drawn
-/// there is nobody's.
+/// Returns the assumed IPv4 LANs of these node addresses. An overlay that overlaps a LAN would cut
+/// its nodes off. IPv6 needs no such check, because its subnets are random unique local prefixes.
 pub(super) fn lans(ips: impl Iterator<Item = IpAddr>) -> Vec<Subnet> {
     let ips = ips.map(|ip| ip.to_canonical()).filter(IpAddr::is_ipv4);
     ips.filter_map(|ip| Subnet::new(ip, LAN_BITS)).collect()
 }
 
-/// Fills in and checks the address management of a new network. What is chosen
-/// here keeps out of the nodes' `lans`.
+/// Validates and completes the IPAM configuration of a new network. Automatically chosen subnets
+/// avoid the nodes' `lans`.
 ///
 /// # Errors
-/// When what was asked for contradicts itself or other networks, or nothing is
-/// left of the pools.
+/// The request is inconsistent or conflicts with another network, or the pools are exhausted.
 pub(super) fn decide(
     state: &State,
     cluster: &Cluster,
@@ -82,7 +81,7 @@ pub(super) fn decide(
         let mut subnets = configs.iter().filter_map(|of| Subnet::parse(&of.subnet));
         subnets.any(|of| of.is_v6() == is_v6)
     };
-    // A gateway or range without a subnet was refused: these say nothing.
+    // A gateway or range without a subnet was already rejected, so these entries can be dropped.
     configs.retain(|config| !config.subnet.is_empty());
     if !wants_v6 && has(configs, true) {
         return Err(Refusal::invalid(
@@ -107,7 +106,7 @@ pub(super) fn decide(
         {
             config.gateway = subnet.gateway().to_string();
         }
-        // Docker's client gives them with or without a length.
+        // Docker's client may send the gateway with a prefix length.
         if let Some((gateway, _)) = config.gateway.split_once('/') {
             config.gateway = gateway.to_owned();
         }
@@ -115,7 +114,7 @@ pub(super) fn decide(
     check_reserved(&spec.ipam.config)
 }
 
-/// What was asked for is nobody else's.
+/// Checks that the requested subnets overlap none in `taken`, and adds them to it.
 fn claim(configs: &mut [IpamConfig], taken: &mut Vec<Subnet>) -> Result<(), Refusal> {
     for config in configs {
         let Some(subnet) = Subnet::parse(&config.subnet) else {
@@ -139,12 +138,12 @@ fn config(subnet: Subnet) -> IpamConfig {
     }
 }
 
-/// Docker's checks of the addresses that a new network asks for, all complaints
-/// at once; a node's own networks are held to them, too.
+/// Runs Docker's checks on a new network's addresses and reports all errors at once. Also used for
+/// node-local networks.
 ///
 /// # Errors
-/// A driver that skep has not; what is no block, is not where it says, or not
-/// within its subnet.
+/// The IPAM driver is unsupported, a block is not valid CIDR or has host bits set, or an address or
+/// range is outside its subnet.
 pub fn check_ipam(ipam: &Ipam) -> Result<(), Refusal> {
     match ipam.driver.as_str() {
         "" | "default" => {}
@@ -189,10 +188,10 @@ pub fn check_ipam(ipam: &Ipam) -> Result<(), Refusal> {
     )))
 }
 
-/// Whether a network whose gateways are decided has each address once.
+/// Checks the gateways and auxiliary addresses of a network whose gateways are filled in.
 ///
 /// # Errors
-/// A gateway or an auxiliary address that is taken, or no host's.
+/// An address is used twice or is not a host address of its subnet.
 pub fn check_reserved(configs: &[IpamConfig]) -> Result<(), Refusal> {
     for config in configs {
         let Some(subnet) = Subnet::parse(&config.subnet) else {
@@ -241,9 +240,9 @@ fn check_range(subnet: Subnet, text: &str, complaints: &mut Vec<String>) {
     }
 }
 
-/// Why an address is none of a subnet's.
+/// Returns why `text` is not an address in `subnet`, or `None` if it is.
 fn misplaced(subnet: Subnet, text: &str) -> Option<String> {
-    // Some clients give it with a length.
+    // Some clients append a prefix length.
     let plain = text.split('/').next().unwrap_or_default();
     match plain.parse::<IpAddr>() {
         Err(_) => Some("invalid address".into()),
@@ -280,7 +279,7 @@ fn block(what: &str, text: &str, complaints: &mut Vec<String>) -> Option<Subnet>
     Some(block)
 }
 
-/// The lowest block of the pools that is free.
+/// Returns the first free block in the cluster's pools.
 fn free_block(cluster: &Cluster, taken: &[Subnet]) -> Option<Subnet> {
     let bits = cluster.subnet_size.clamp(1, 30);
     let pools = cluster.default_addr_pool.iter();
@@ -304,7 +303,7 @@ fn free_block(cluster: &Cluster, taken: &[Subnet]) -> Option<Subnet> {
     None
 }
 
-/// A block of addresses that nobody else has, as RFC 4193 draws them.
+/// Returns a random unique local /64 prefix (RFC 4193).
 fn unique_local(random: &mut Random) -> Subnet {
     let drawn = random.key();
     let mut octets = [0; 16];
@@ -318,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_are_carved_one_after_the_other() {
+    fn subnets_are_allocated_in_order() {
         let cluster = Cluster {
             default_addr_pool: vec!["10.0.0.0/8".into()],
             subnet_size: 24,
@@ -338,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn no_subnet_is_cut_out_of_a_nodes_lan() {
+    fn allocated_subnets_avoid_node_lans() {
         let mut cluster = Cluster {
             default_addr_pool: vec!["10.0.0.0/8".into()],
             subnet_size: 24,
@@ -354,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_pool_gives_nothing() {
+    fn an_exhausted_pool_yields_no_subnet() {
         let cluster = Cluster {
             default_addr_pool: vec!["192.168.0.0/24".into()],
             subnet_size: 24,

@@ -1,8 +1,8 @@
-//! A node asks for a certificate: with a token to join, without one to renew.
+//! Handles node certificate requests: with a token to join, without one to renew.
 //!
-//! **Invariant:** the token alone decides what a newcomer may be, and what it
-//! is wanted to be decides what a certificate may be renewed to. That the one
-//! who asks has the key that its id is of, the edge has checked before.
+//! Invariant: the token alone determines a joining node's role, and the node's stored role limits
+//! the role of a renewed certificate. The caller has already verified that the requester holds the
+//! key behind its id.
 
 use super::*;
 use crate::wire::Contact;
@@ -11,33 +11,32 @@ use std::net::SocketAddr;
 /// A node's request for a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeJoin {
-    /// `None`: a node of the cluster renews its certificate.
+    /// `None` if an existing node is renewing its certificate.
     pub token: Option<String>,
-    /// The identity of the key that it has proven to have.
+    /// The id derived from the key that the node has proven to hold.
     pub node: NodeId,
-    /// Where others reach it.
+    /// The address at which other nodes reach it.
     pub addr: SocketAddr,
     pub description: NodeDescription,
-    /// Of a newcomer; a node that is known keeps its own unless this is not
-    /// `Active`.
+    /// The availability of a new node. An existing node keeps its own if this is `Active`.
     pub availability: Availability,
-    /// What a renewed certificate is to say; a token says it itself.
+    /// The role requested for a renewal. When joining, the token determines the role.
     pub wants: NodeRole,
 }
 
-/// What the edge makes a certificate of, and the node needs to begin.
+/// The data that the agent needs to issue the certificate, and that the node needs to start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     pub cluster: ClusterId,
-    /// What the certificate is to say.
+    /// The role to put in the certificate.
     pub role: NodeRole,
-    /// In reach first, the leader before all others.
+    /// The leader first, then the other reachable managers, then the rest.
     pub managers: Vec<Contact>,
-    /// Of everyone whose signature holds, the one who signs now first.
+    /// All trusted CA certificates, starting with the current signing CA.
     pub ca_certs_pem: Vec<String>,
-    /// How long the certificate holds, in nanoseconds.
+    /// Certificate lifetime in nanoseconds.
     pub cert_expiry_nanos: i64,
-    /// To show beside the certificate.
+    /// Cross-signed CA certificates to present with the node's certificate.
     pub ca_crosses_pem: Vec<String>,
 }
 
@@ -77,7 +76,7 @@ pub(super) fn judge(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
     })
 }
 
-/// The row of a node that was let in: a new one, or its old one.
+/// Returns the record of an admitted node, based on its existing record if there is one.
 fn admitted(known: Option<&Node>, join: &NodeJoin, role: NodeRole) -> Node {
     let mut node = known.cloned().unwrap_or_else(|| Node {
         id: join.node.clone(),
@@ -89,14 +88,14 @@ fn admitted(known: Option<&Node>, join: &NodeJoin, role: NodeRole) -> Node {
     if known.is_none() || join.availability != Availability::Active {
         node.spec.availability = join.availability;
     }
-    // Whoever joins has no log: it must not vote as who it was before.
+    // A joining node has no Raft log, so it must not vote under its former Raft id.
     node.raft_id = None;
     node
 }
 
-/// Ends the tasks of global services that waited for a node which joins again: it does
-/// not remember them, and would make the same attempts, which are over, once more.
-/// Those of other services found other nodes, or wait for volumes that are there.
+/// Stops the global service tasks of a node that rejoins. The node has no record of them and would
+/// repeat attempts that have already ended. Tasks of other services have been rescheduled, or wait
+/// for their volumes on this node.
 fn outlived(state: &State, node: &NodeId) -> Vec<Change> {
     let is_job = |id: &ServiceId| state.service(id).is_some_and(|of| of.job.is_some());
     let waiting = state.assignments_on(node);
@@ -108,7 +107,8 @@ fn outlived(state: &State, node: &NodeId) -> Vec<Change> {
     ended.collect()
 }
 
-/// A card that was copied: two boards would be one node.
+/// Rejects a join if a node with the same key is up at another address, as happens with a cloned
+/// disk.
 fn check_alone(context: &Context<'_>, join: &NodeJoin) -> Result<(), Refusal> {
     let Some(known) = context.state.node(&join.node) else {
         return Ok(());
@@ -122,7 +122,7 @@ fn check_alone(context: &Context<'_>, join: &NodeJoin) -> Result<(), Refusal> {
     )))
 }
 
-/// What a node that is known may be certified as.
+/// Checks that an existing node may have the requested role, and returns it.
 fn renewed(node: &Node, join: &NodeJoin) -> Result<NodeRole, Refusal> {
     if join.wants == NodeRole::Manager && node.certified_role() != NodeRole::Manager {
         return Err(Refusal::unavailable(format!(
@@ -133,13 +133,13 @@ fn renewed(node: &Node, join: &NodeJoin) -> Result<NodeRole, Refusal> {
     Ok(join.wants)
 }
 
-/// The role that a token stands for.
+/// Returns the role that a join token grants.
 fn role_of(cluster: &Cluster, token: &str) -> Result<NodeRole, Refusal> {
     let parts: Vec<&str> = token.split('-').collect();
     let &["SWMTKN", "1", digest, _] = parts.as_slice() else {
         return Err(Refusal::invalid("invalid join token"));
     };
-    // Both, always: how long it takes says nothing.
+    // Always compare both tokens, so that timing reveals nothing.
     let is_worker = is_same(token, &cluster.worker_token);
     let is_manager = is_same(token, &cluster.manager_token);
     if is_manager {
@@ -159,7 +159,7 @@ fn role_of(cluster: &Cluster, token: &str) -> Result<NodeRole, Refusal> {
     ))
 }
 
-/// Takes as long wherever they differ.
+/// Compares two strings in time that does not depend on where they differ.
 fn is_same(one: &str, other: &str) -> bool {
     let differing = one
         .bytes()

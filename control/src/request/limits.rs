@@ -1,12 +1,12 @@
-//! Refuses a request that would make the swarm larger than its managers can hold.
+//! Rejects requests that would make the swarm larger than its managers can hold.
 //!
-//! Invariant: a request that removes something, or only lowers a service's
-//! replicas, is never refused here.
+//! Invariant: a request that removes something, or only lowers a service's replicas, is never
+//! rejected here.
 
 use super::*;
 use crate::limits::{MEMORY_LABEL, SMALL_SPEC_BYTES_MAX, SwarmRoom, weight};
 
-/// Checks the changes that a request comes to.
+/// Checks a request's changes against the size limits.
 pub(super) fn check(state: &State, changes: &[Change]) -> Result<(), Refusal> {
     let room = SwarmRoom::of(state.nodes_managing());
     let mut added = 0;
@@ -15,7 +15,8 @@ pub(super) fn check(state: &State, changes: &[Change]) -> Result<(), Refusal> {
             Change::PutService(service) => {
                 let before = state.service(&service.id).map(|of| &of.spec);
                 check_replicas(state, room, &service.spec, before)?;
-                // Another number of replicas may take a few more bytes.
+                // Exclude the mode, because a different replica count may encode to a few more
+                // bytes.
                 let size = |spec: &ServiceSpec| weight(spec) - weight(&spec.mode);
                 added += size(&service.spec).saturating_sub(before.map_or(0, size));
             }

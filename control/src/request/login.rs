@@ -1,10 +1,10 @@
-//! What a service's images are pulled with from a registry: a secret of its own
-//! that no user sees, and only nodes get that run its tasks.
+//! A service's registry credentials. They are stored as a hidden secret, which only the nodes that
+//! run its tasks receive.
 
 use super::*;
 
-/// Judges a request that makes or changes a service, and keeps the login with
-/// it. One that comes without leaves the login as it is.
+/// Evaluates a request that creates or updates a service, and stores `login` for that service. A
+/// request without a login leaves the stored one unchanged.
 pub(super) fn judge(context: &mut Context<'_>, login: Login, request: Request) -> Outcome {
     let mut accepted = super::judge(context, request)?;
     if let Answer::Service { id, .. } = &accepted.answer {
@@ -14,8 +14,8 @@ pub(super) fn judge(context: &mut Context<'_>, login: Login, request: Request) -
     Ok(accepted)
 }
 
-/// `None`: it is there already. One that takes another's place needs room only
-/// for what it is longer.
+/// Returns the change that stores `login`, or `None` if it is unchanged. A replacement needs space
+/// only for its growth.
 fn keep(state: &State, login: StoredFile) -> Result<Option<Change>, Refusal> {
     let before = state.file(&login.id);
     let before = before.map_or(&[][..], |known| known.spec.data.as_slice());
@@ -29,7 +29,7 @@ fn keep(state: &State, login: StoredFile) -> Result<Option<Change>, Refusal> {
     Ok(Some(Change::PutFile(Box::new(login))))
 }
 
-/// What goes with a service.
+/// Returns the change that removes a service's login, if it has one.
 pub(super) fn forgotten(state: &State, service: &ServiceId) -> Option<Change> {
     let id = FileId::from(service.as_str());
     state.file(&id).map(|_| Change::RemoveFile(id))
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logins_have_no_more_room_than_is_left() {
+    fn logins_count_toward_the_total_file_size_limit() {
         let login = |service: &str, size: usize| {
             let login = Login(vec![7; size]);
             StoredFile::login(&service.into(), login)

@@ -1,8 +1,8 @@
-//! What users ask for, validated against the tables: a request becomes changes
-//! or an answer. One file a noun.
+//! Validates user requests against the cluster state and turns them into changes and a response.
+//! There is one file per object type.
 //!
-//! **Invariant:** a refusal changes nothing. It does not know how an answer
-//! travels: the API turns [`Kind`] into a status code.
+//! Invariant: a rejected request changes nothing. This module is independent of HTTP: the API maps
+//! [`Kind`] to a status code.
 
 mod attach;
 mod check;
@@ -35,8 +35,8 @@ use crate::state::{Change, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Everything that changes what is wanted. Objects are named as users name
-/// them: full id, exact name or a unique prefix of an id.
+/// A request to change the desired state. Objects are identified by full id, exact name or unique
+/// id prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     SwarmInit(Box<SwarmInit>),
@@ -44,7 +44,7 @@ pub enum Request {
         force: bool,
     },
     SwarmUpdate {
-        /// The version that was read; as every `version` below.
+        /// The object version that the client read. The same holds for every `version` below.
         version: u64,
         spec: Box<ClusterSpec>,
         rotate_worker_token: bool,
@@ -56,12 +56,10 @@ pub enum Request {
         service: String,
         version: u64,
         spec: Box<ServiceSpec>,
-        /// `rollback=previous`: the spec that was current before; `spec` is
-        /// not looked at.
+        /// `rollback=previous`: restores the previous spec and ignores `spec`.
         rollback: bool,
     },
-    /// One of the two before, and what its images are pulled with from their
-    /// registry.
+    /// A `ServiceCreate` or `ServiceUpdate` with registry credentials.
     WithLogin {
         login: Login,
         request: Box<Self>,
@@ -80,18 +78,16 @@ pub enum Request {
     },
     /// Removes every worker that is down.
     NodePrune,
-    /// A node asks for a certificate: to join, or for a new one.
+    /// A node requests a certificate, either to join or to renew.
     NodeJoin(Box<NodeJoin>),
-    /// Another authority takes over; the one before is trusted beside it until
-    /// `CaRetire`.
+    /// Switches to a new CA. The previous one stays trusted until `CaRetire`.
     CaRotate(Box<CaRotate>),
-    /// Every node has a certificate of the authority of now: the others are
-    /// trusted no more.
+    /// Stops trusting previous CAs, once every node has a certificate from the current one.
     CaRetire,
-    /// Answered with `Done` once it is certain that this node leads: what is
-    /// read right after is not older than what anybody was told before.
+    /// Returns `Done` once this node's leadership is confirmed. A read right after it reflects
+    /// every previously acknowledged write.
     Barrier,
-    /// Of swarm scope; networks of one node are the agent's own matter.
+    /// Creates a swarm-scoped network. The agent handles local networks itself.
     NetworkCreate(Box<NetworkSpec>),
     NetworkRemove {
         network: String,
@@ -111,9 +107,9 @@ pub enum Request {
         kind: FileKind,
         file: String,
     },
-    /// A node puts a container of its own on a network.
+    /// Attaches a node's standalone container to a network.
     Attach(Box<Attach>),
-    /// A container left a network; all of them, if none is named.
+    /// Detaches a container from a network, or from all networks if none is given.
     Detach {
         container: ContainerId,
         network: Option<String>,
@@ -121,7 +117,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Whether its answer depends on which ports the nodes have free.
+    /// Returns true if the result depends on which ports are free on the nodes.
     #[must_use]
     pub fn publishes(&self) -> bool {
         match self {
@@ -134,50 +130,49 @@ impl Request {
     }
 }
 
-/// What an accepted request returns; given out only once it is durable.
+/// The response to an accepted request. Returned only once the changes are durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Done,
-    /// Of `SwarmInit`: this node's new id.
+    /// For `SwarmInit`: this node's new id.
     Node(NodeId),
-    /// Of `ServiceCreate` and `ServiceUpdate`.
+    /// For `ServiceCreate` and `ServiceUpdate`.
     Service {
         id: ServiceId,
         warnings: Vec<String>,
     },
-    /// Of `NetworkCreate`.
+    /// For `NetworkCreate`.
     Network(NetworkId),
-    /// Of `FileCreate`.
+    /// For `FileCreate`.
     File(FileId),
-    /// Of `Attach`: what the container is reached at.
+    /// For `Attach`: the container's addresses.
     Attached(Vec<Address>),
-    /// Of `NodeJoin`.
+    /// For `NodeJoin`.
     Joined(Box<Joined>),
-    /// Of `NodePrune`: what is removed.
+    /// For `NodePrune`: the removed nodes.
     Pruned(Vec<NodeId>),
-    /// Of `NodeJoin` without a token: the cluster has no such node, any more.
-    /// No refusal, for who asked goes by it: the quorum has confirmed it.
+    /// For `NodeJoin` without a token: the node is no longer in the cluster. This is a response and
+    /// not an error, because the node acts on it, so the quorum must confirm it.
     NotAMember,
 }
 
-/// What a request is judged against.
+/// The state that a request is validated against.
 pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
     /// This node.
     pub(crate) node: &'a NodeId,
     pub(crate) reach: &'a Reach,
-    /// Addresses of their own that nodes have for containers' traffic.
+    /// Returns the nodes' separate data path addresses, used for container traffic.
     pub(crate) data_paths: &'a dyn Fn() -> Vec<std::net::IpAddr>,
-    /// Ports that processes of the nodes themselves have.
+    /// Returns the ports used by host processes on each node.
     pub(crate) listeners: &'a dyn Fn() -> BTreeMap<NodeId, Vec<Listener>>,
-    /// Whether a node has been down for so long that it has ended what is fenced.
+    /// Returns true if a node has been down long enough to have stopped its fenced tasks.
     pub(crate) has_lapsed: &'a dyn Fn(&NodeId) -> bool,
     pub(crate) wall: WallTime,
     pub(crate) random: &'a mut Random,
 }
 
-/// A request that is right: what it changes, and what is answered once that
-/// is agreed upon.
+/// A valid request's changes, and the response to send once they are committed.
 #[derive(Debug)]
 pub(crate) struct Accepted {
     pub(crate) changes: Vec<Change>,
@@ -186,7 +181,8 @@ pub(crate) struct Accepted {
 
 type Outcome = Result<Accepted, Refusal>;
 
-/// Judges everything but making and leaving a cluster.
+/// Validates a request and computes its changes. Creating and leaving a cluster are handled
+/// elsewhere.
 pub(crate) fn judge(context: &mut Context<'_>, request: Request) -> Outcome {
     let accepted = dispatch(context, request)?;
     limits::check(context.state, &accepted.changes)?;
@@ -196,7 +192,7 @@ pub(crate) fn judge(context: &mut Context<'_>, request: Request) -> Outcome {
 fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
     match request {
         Request::SwarmInit(init) if init.force_new_cluster => Ok(Accepted {
-            // The only manager is a quorum already.
+            // A sole manager is already a quorum.
             changes: forced_spec(context.state, &init, context.random)?,
             answer: Answer::Node(context.node.clone()),
         }),
@@ -256,7 +252,7 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
     }
 }
 
-/// The version that was read must be the current one.
+/// Checks that the version that the client read is still current.
 fn check_version(read: u64, current: Version) -> Result<(), Refusal> {
     if read == current.index {
         Ok(())

@@ -1,4 +1,4 @@
-//! A name for a service that was given none, as Docker makes one: two words.
+//! Generates Docker-style two-word names for unnamed services.
 
 use crate::random::Random;
 

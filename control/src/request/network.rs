@@ -1,14 +1,14 @@
-//! Networks of cluster scope: created with every address decided.
+//! Creates and removes cluster networks. Subnets and gateways are allocated at creation.
 
 use super::*;
 use crate::allocate;
 use crate::subnet::Subnet;
 use std::net::SocketAddr;
 
-/// The driver of networks that each node has by itself.
+/// The driver of swarm networks that are configured separately on each node.
 const LOCAL: &str = "macvlan";
 
-/// The network that published ports go through, apart from the nodes' `lans`.
+/// Creates the ingress network, with a subnet outside the nodes' `lans`.
 pub(super) fn ingress(
     cluster: &Cluster,
     lans: &[Subnet],
@@ -64,17 +64,16 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
     })
 }
 
-/// Docker's checks of the largest packet that a network asks for; a node's own
-/// networks are held to them, too.
+/// Runs Docker's checks on a network's MTU option. Also used for node-local networks.
 ///
 /// # Errors
-/// It is no number, or none that IP allows.
+/// The value is not a number, or is outside the range that IP allows.
 pub fn check_mtu(options: &Labels) -> Result<(), Refusal> {
     let Some(mtu) = options.get(MTU_OPTION) else {
         return Ok(());
     };
     match mtu.parse::<i64>() {
-        // RFC 791: at least a header with all options, and eight bytes.
+        // RFC 791: the minimum is a header with all options plus eight bytes.
         Ok(0 | 68..=65535) => Ok(()),
         Ok(_) => Err(Refusal::invalid(format!("invalid MTU number: {mtu}"))),
         Err(_) => Err(Refusal::invalid(format!(
@@ -83,7 +82,7 @@ pub fn check_mtu(options: &Labels) -> Result<(), Refusal> {
     }
 }
 
-/// Where nodes are, and where their containers' traffic goes.
+/// Returns the assumed LANs of all node and data path addresses.
 fn lans(context: &Context<'_>) -> Vec<Subnet> {
     let addrs = context.state.nodes().map(|node| &node.addr);
     let addrs = addrs.filter_map(|addr| addr.parse::<SocketAddr>().ok());
@@ -91,7 +90,7 @@ fn lans(context: &Context<'_>) -> Vec<Subnet> {
     ipam::lans(addrs.map(|addr| addr.ip()).chain(data_paths))
 }
 
-/// Who spans the cluster, and who is on each node by itself.
+/// Accepts only overlay without `--config-from`, or macvlan with it.
 fn check_driver(spec: &NetworkSpec) -> Result<(), Refusal> {
     let message = match (spec.driver.as_str(), spec.settings_of()) {
         ("" | "overlay", None) | (LOCAL, Some(_)) => return Ok(()),
@@ -111,8 +110,7 @@ fn check_driver(spec: &NetworkSpec) -> Result<(), Refusal> {
 pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
     let network = context.state.find_network(argument)?;
     let id = network.id.as_str();
-    // What is only shutting down does not count, so that a stack goes in one
-    // pass.
+    // Tasks that are shutting down do not count, so that a stack can be removed in one pass.
     let users: Vec<&str> = context
         .state
         .services()
@@ -160,7 +158,7 @@ fn publishes_by_ingress(service: &Service) -> bool {
     service.ports.iter().any(PortConfig::is_ingress)
 }
 
-/// Decides whatever the request left open.
+/// Fills in defaults and allocates subnets.
 fn complete(
     state: &State,
     cluster: &Cluster,
@@ -180,13 +178,13 @@ fn complete(
     spec.enable_ipv4 = Some(true);
     spec.enable_ipv6.get_or_insert(false);
     if spec.driver == LOCAL {
-        // Each node has its own addresses for it.
+        // Each node configures its own addresses for it.
         return Ok(());
     }
     ipam::decide(state, cluster, lans, spec, random)
 }
 
-/// The identifier of a new overlay: what was asked for, or the next one.
+/// Returns the VNI of a new overlay: the requested one, or the next free one.
 fn identifier(state: &State, spec: &NetworkSpec) -> Result<u32, Refusal> {
     let Some(asked) = spec.options.get(VNI_OPTION) else {
         return Ok(allocate::vni(state));

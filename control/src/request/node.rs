@@ -29,7 +29,7 @@ pub(super) fn update(
     })
 }
 
-/// By this label, a change is made that takes so late a version.
+/// Parses the test label `skep.next`, which triggers a change that needs that log format version.
 #[cfg(any(test, feature = "next"))]
 fn later(spec: &NodeSpec) -> Option<u16> {
     spec.labels.get("skep.next")?.parse().ok()
@@ -102,9 +102,9 @@ pub(super) fn prune(context: &mut Context<'_>) -> Outcome {
     })
 }
 
-/// A service of which the node may run a task that must not run twice, and whether
-/// the node is there and meant to run it. With the node it would be forgotten, and its
-/// successor would start at once.
+/// Returns the name of a fenced service whose task may still run on the node, and whether that task
+/// is live on a node that is not down. Removing the node would delete the task's record, and its
+/// successor would start immediately.
 fn fenced_on<'a>(context: &Context<'a>, id: &NodeId) -> Option<(&'a str, bool)> {
     if (context.has_lapsed)(id) {
         return None;
@@ -125,13 +125,14 @@ fn fenced_on<'a>(context: &Context<'a>, id: &NodeId) -> Option<(&'a str, bool)> 
     Some((revision.service_name.as_str(), is_live))
 }
 
-/// It is to be one, or still has a vote.
+/// Returns true if the node's desired role is manager or it is still a Raft member.
 fn is_manager(node: &Node) -> bool {
     node.spec.role == NodeRole::Manager || node.raft_id.is_some()
 }
 
 fn removal(state: &State, id: &NodeId) -> Vec<Change> {
-    // Nothing else says that a job's task has completed: it would run again.
+    // Keep completed job tasks. They are the only record of the completion, without which the task
+    // would run again.
     let assigned = state
         .assignments_on(id)
         .filter(|of| of.desired != TaskState::Complete);

@@ -6,7 +6,7 @@ use super::*;
 pub(super) struct OtherPorts<'a> {
     state: &'a State,
     own: &'a ServiceId,
-    /// By number, for each service that was looked at.
+    /// Each service's ports by number, indexed on first use.
     indexed: BTreeMap<&'a ServiceId, BTreeMap<u32, Vec<&'a PortConfig>>>,
 }
 
@@ -47,12 +47,12 @@ impl<'a> OtherPorts<'a> {
     }
 }
 
-/// Chooses the published ports that a spec leaves open.
+/// Allocates the published ports that a spec leaves unspecified.
 pub(super) struct FreePorts<'a> {
     others: OtherPorts<'a>,
     /// Number and protocol of the service's own ports.
     own: BTreeSet<(u32, String)>,
-    /// What was chosen before, by target port and protocol.
+    /// Previously allocated ports, by target port and protocol.
     kept: BTreeMap<(u32, String), u32>,
     /// Ports on which a process of some node listens.
     busy: BTreeSet<(u32, String)>,
@@ -86,8 +86,8 @@ impl<'a> FreePorts<'a> {
         }
     }
 
-    /// Returns the port that it had, else one that no process has, else any: a
-    /// single node may report that its processes have them all.
+    /// Returns the previously allocated port, else a free one that no host process uses, else any
+    /// free one. The last fallback exists because a single node could report all ports as busy.
     pub(super) fn choose(&mut self, port: &PortConfig) -> Result<u32, Refusal> {
         let protocol = port.protocol().to_owned();
         let kept = self
@@ -112,7 +112,7 @@ impl<'a> FreePorts<'a> {
         ))
     }
 
-    /// Takes a port if it is free.
+    /// Reserves a port if it is free. Returns true on success.
     fn take(&mut self, number: u32, protocol: &str) -> bool {
         let others = self.others.at(number);
         others.iter().all(|(port, _)| port.protocol() != protocol)
@@ -120,7 +120,7 @@ impl<'a> FreePorts<'a> {
     }
 }
 
-/// Warns of published ports that will not answer because of the service's networks.
+/// Returns a warning if the service's networks make a published port unreachable.
 pub(super) fn unreachable(state: &State, service: &Service) -> Option<String> {
     let networks = &service.spec.task_template.networks;
     let is_on = |name: &str| networks.iter().any(|of| of.target == name);

@@ -6,10 +6,10 @@ use crate::allocate::{self, Allocator};
 use crate::calendar::is_scheduled;
 use crate::state::not_found;
 
-/// Nodes that are named of those that leave a port to a process.
+/// Maximum number of nodes named in the warnings about a port that host processes use.
 const NAMED_MAX: usize = 3;
 
-/// Networks of the node itself that a service may name.
+/// Node-local networks that a service may use.
 const PREDEFINED: [&str; 3] = ["host", "bridge", "none"];
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcome {
@@ -46,7 +46,7 @@ fn revised(state: &State, mut service: Service, mut warnings: Vec<String>) -> Ac
     warnings.extend(check::unheeded(&service.spec.labels));
     warnings.extend(ports::unreachable(state, &service));
     let id = service.id.clone();
-    // What none is left of, the plan waits for.
+    // If a pool is exhausted, the planner allocates the VIP later.
     if let Ok(addresses) = Allocator::new(state).virtual_ips(&service) {
         service.virtual_ips = addresses;
     }
@@ -111,7 +111,7 @@ pub(super) fn update(
     Ok(accepted)
 }
 
-/// Warns of volumes whose driver options change, because a node cannot always follow.
+/// Warns of volumes whose driver options change, because nodes cannot always apply the change.
 fn changed_volumes(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let options = |spec: &ServiceSpec| -> BTreeMap<String, Labels> {
         let mounts = spec.task_template.container_spec.mounts.iter();
@@ -137,8 +137,8 @@ fn changed_volumes(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     changed.collect()
 }
 
-/// An update has a job run once more; one with a timetable only when it is
-/// forced, and not because it was deployed again.
+/// Starts a new run of an updated job. A scheduled job runs only on a forced update, not on a
+/// redeploy.
 fn run_again(service: &mut Service, before: &Service, wall: WallTime) {
     let Some(job) = &mut service.job else {
         return;
@@ -165,15 +165,15 @@ pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
     })
 }
 
-/// Checks a spec and resolves what it names.
+/// Validates a spec, fills in its replica counts and resolves its networks to ids.
 fn prepare(
     state: &State,
     mut spec: ServiceSpec,
     before: Option<&ServiceSpec>,
 ) -> Result<ServiceSpec, Refusal> {
     if kind(&spec.mode) == "replicated" {
-        // The count is stored, as dockerd does: Docker's client takes a
-        // replicated service without one for a mode that it does not know.
+        // Store the count, as dockerd does. Docker's client treats a replicated service without one
+        // as an unknown mode.
         let mode = &mut spec.mode.replicated;
         let replicated = mode.get_or_insert(ReplicatedService { replicas: None });
         replicated.replicas.get_or_insert(1);
@@ -216,7 +216,7 @@ fn prepare(
     Ok(spec)
 }
 
-/// A chosen address is one task's at a time.
+/// Validates a fixed address, which only one task can hold at a time.
 fn check_addresses(
     state: &State,
     attachment: &NetworkAttachmentConfig,
@@ -254,8 +254,8 @@ fn check_addresses(
     Ok(())
 }
 
-/// The ports of a service with every published port decided, and what its user is
-/// to know of them; `before` are those it has, which it keeps where it can.
+/// Allocates a service's published ports, and returns them with any warnings. `before` are its
+/// current ports, which are kept where possible.
 fn publish(
     context: &Context<'_>,
     id: &ServiceId,
@@ -301,7 +301,7 @@ fn check_conflict(port: &PortConfig, taken: &PortConfig, by: &Service) -> Result
     let how = match (port.is_ingress(), taken.is_ingress()) {
         (_, true) => "as an ingress port",
         (true, false) => "as a host-published port",
-        // Each node has the port once: that is for the scheduler.
+        // Two host-mode ports conflict only on the same node, which the scheduler prevents.
         (false, false) => return Ok(()),
     };
     Err(Refusal::invalid(format!(
@@ -310,7 +310,7 @@ fn check_conflict(port: &PortConfig, taken: &PortConfig, by: &Service) -> Result
     )))
 }
 
-/// What processes of the nodes have, with the name of each node that may be there.
+/// Returns the hostname and host process ports of each node that is not down.
 fn processes<'a>(context: &Context<'a>) -> Vec<(&'a str, Vec<Listener>)> {
     let (state, reach, own) = (context.state, context.reach, context.node);
     let mut listeners = (context.listeners)();
@@ -328,16 +328,15 @@ fn is_at(port: &PortConfig, listener: &Listener) -> bool {
     port.published_port == u32::from(listener.port) && port.protocol() == listener.protocol
 }
 
-/// What there is to say of a port that processes have: their nodes leave it to
-/// them. It is refused if that is every node, for nobody would answer; a service
-/// that is published there already stays.
+/// Returns warnings for the nodes that cannot publish `port` because a host process uses it.
+/// Rejects the port if that is every node, unless the service already publishes it.
 fn check_processes(
     nodes: &[(&str, Vec<Listener>)],
     port: &PortConfig,
     before: &[PortConfig],
 ) -> Result<Vec<String>, Refusal> {
     if !port.host_ip.is_empty() {
-        // Processes may have the port at other addresses.
+        // The processes may be bound to other addresses.
         return Ok(Vec::new());
     }
     let taken = nodes.iter().filter_map(|(hostname, listeners)| {
@@ -389,7 +388,7 @@ fn kind(mode: &ServiceMode) -> &'static str {
     }
 }
 
-/// A spec with what Docker assumes filled in: `insertDefaults=true`.
+/// Returns the spec with Docker's defaults filled in, for `insertDefaults=true`.
 pub fn insert_defaults(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     let container = &mut spec.task_template.container_spec;

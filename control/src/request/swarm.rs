@@ -1,28 +1,28 @@
-//! Making, changing and leaving a cluster.
+//! Creates, updates and leaves a cluster.
 
 use super::*;
 use crate::subnet::Subnet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Shortest life of a node certificate: Docker's.
+/// Minimum lifetime of a node certificate, as in Docker.
 const CERT_NANOS_MIN: i64 = 3600 * SECOND;
-/// Docker's 2160 h.
+/// Docker's default certificate lifetime: 2160 h.
 const CERT_NANOS: i64 = 2160 * 3600 * SECOND;
-/// Docker's, in entries of the log.
+/// Docker's defaults, in log entries.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const SLOW_FOLLOWER_ENTRIES: u64 = 500;
-/// Docker's, in ticks.
+/// Docker's defaults, in ticks.
 const ELECTION_TICK: i64 = 10;
 const HEARTBEAT_TICK: i64 = 1;
 /// VXLAN's port.
 const DATA_PATH_PORT: u32 = 4789;
-/// Length of a subnet's prefix carved from the pool: Docker's.
+/// Docker's default prefix length of subnets taken from the pool.
 const SUBNET_SIZE: u32 = 24;
-/// Digits of the two parts of a join token.
+/// Lengths of the two parts of a join token, in digits.
 const TOKEN_DIGEST_LEN: usize = 50;
 const TOKEN_SECRET_LEN: usize = 25;
-/// Authorities still trusted while they are rotated: more than one only when a
-/// rotation overtakes another.
+/// Maximum number of previous CAs that stay trusted. There is more than one only if a rotation
+/// starts before the previous one ends.
 const RETIRING_MAX: usize = 3;
 
 /// The body of `POST /swarm/init`.
@@ -36,7 +36,7 @@ pub struct SwarmInit {
     pub default_addr_pool: Vec<String>,
     pub subnet_size: u32,
     pub force_new_cluster: bool,
-    /// Says nothing beside `spec.encryption_config`, as in Docker.
+    /// Ignored in favor of `spec.encryption_config`, as in Docker.
     pub auto_lock_managers: bool,
     /// `active`, `pause`, `drain`; empty is `active`.
     pub availability: String,
@@ -46,30 +46,30 @@ pub struct SwarmInit {
     pub founding: Founding,
 }
 
-/// What a new cluster is made of that only the edge can make.
+/// The key material for a new cluster, which the agent generates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Founding {
-    /// The identity of this node's key; empty: one is drawn.
+    /// The id derived from this node's key. Generated randomly if empty.
     pub node: NodeId,
-    /// The authority's certificate, PEM.
+    /// The CA certificate, PEM.
     pub ca_cert_pem: String,
-    /// Its key, PEM.
+    /// The CA key, PEM.
     pub ca_key_pem: String,
-    /// 50 digits of base 36: the first part of every join token. Empty: drawn.
+    /// The first part of every join token: 50 base 36 digits. Generated randomly if empty.
     pub ca_digest: String,
 }
 
-/// Another authority, made by the edge.
+/// The new CA for a rotation, prepared by the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaRotate {
-    /// PEM. If it is the one of now, only its key comes or goes.
+    /// PEM. If it equals the current certificate, only the stored key is set or removed.
     pub ca_cert_pem: String,
-    /// PEM; empty: only servers outside have it.
+    /// PEM. Empty if only external CAs hold the key.
     pub ca_key_pem: String,
-    /// As in [`Founding`]: both join tokens change with it.
+    /// As in [`Founding`]. Both join tokens change with it.
     pub ca_digest: String,
-    /// Its subject and key, signed by the authority of now, PEM; empty: none
-    /// could be made.
+    /// The new CA's subject and key, cross-signed by the current CA, PEM. Empty if cross-signing
+    /// was not possible.
     pub ca_cross_pem: String,
 }
 
@@ -79,10 +79,11 @@ pub(crate) fn already() -> Refusal {
     )
 }
 
-/// What a new cluster begins with: itself, this node, the ingress network.
+/// Returns the initial changes of a new cluster: the cluster object, this node and the ingress
+/// network.
 ///
 /// # Errors
-/// When the request is wrong.
+/// The request is invalid.
 pub(crate) fn new_cluster(
     init: &SwarmInit,
     node: &NodeId,
@@ -119,7 +120,7 @@ pub(crate) fn new_cluster(
     let founding = &init.founding;
     cluster.ca_cert_pem.clone_from(&founding.ca_cert_pem);
     cluster.ca_key_pem.clone_from(&founding.ca_key_pem);
-    // Without an authority it is what only this cluster knows.
+    // Without a CA, use a random value that is unique to this cluster.
     let digest = match founding.ca_digest.as_str() {
         "" => random.digits(TOKEN_DIGEST_LEN),
         digest => digest.to_owned(),
@@ -150,8 +151,8 @@ pub(crate) fn new_cluster(
     Ok(changes)
 }
 
-/// Applies the settings of `init --force-new-cluster` to the cluster that goes on.
-/// What the request leaves at its default stays as it is.
+/// Applies the settings of `init --force-new-cluster` to the existing cluster. Settings that the
+/// request leaves at their default are unchanged.
 ///
 /// # Errors
 /// The resulting spec is invalid.
@@ -203,16 +204,15 @@ fn overlaid(mut spec: ClusterSpec, asked: ClusterSpec) -> ClusterSpec {
     spec
 }
 
-/// Where the first node is, and where its containers' traffic goes.
+/// Returns the assumed LANs of the first node's advertised and data path addresses.
 fn lans(init: &SwarmInit) -> Vec<Subnet> {
     let addr = init.advertise_addr.parse::<SocketAddr>();
     let data_path = init.data_path_addr.parse::<IpAddr>();
     ipam::lans(addr.map(|addr| addr.ip()).into_iter().chain(data_path))
 }
 
-/// What becomes of the unlock key, if anything: a first or another one when
-/// managers are to be locked, none when they are not. Rotating what is not
-/// there does nothing, as in Swarm.
+/// Returns the change that creates, rotates or removes the unlock key, if any. Rotation does
+/// nothing while autolock is off, as in Swarm.
 fn unlock_key(now: &Lock, locks: bool, rotates: bool, random: &mut Random) -> Option<Change> {
     match (locks, &now.key) {
         (true, key) if key.is_none() || rotates => {
@@ -224,7 +224,7 @@ fn unlock_key(now: &Lock, locks: bool, rotates: bool, random: &mut Random) -> Op
     }
 }
 
-/// The prefix length of subnets when a request leaves it open.
+/// Returns the requested subnet prefix length, or the default if it is 0.
 pub(super) fn subnet_size(asked: u32) -> u32 {
     if asked == 0 { SUBNET_SIZE } else { asked }
 }
@@ -274,25 +274,25 @@ pub(super) fn update(
     })
 }
 
-/// The managers as one that wants to leave sees them.
+/// The manager counts as seen by a manager that wants to leave.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Managers {
-    /// This one included.
+    /// Includes this node.
     pub(crate) reachable: usize,
     pub(crate) all: usize,
 }
 
-/// Why a manager whose disk is sealed does not go unless it is forced.
+/// Returns the error for a locked manager that tries to leave without `--force`.
 pub(crate) fn leave_locked() -> Refusal {
     Refusal::unavailable(
         "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.",
     )
 }
 
-/// Whether a manager may go.
+/// Checks whether a manager may leave the swarm.
 ///
 /// # Errors
-/// Docker's warning, unless it is forced.
+/// Returns Docker's warning unless `force` is set.
 pub(crate) fn check_leave(force: bool, managers: Managers) -> Result<(), Refusal> {
     if force {
         return Ok(());
