@@ -1,10 +1,9 @@
-//! Archives that lie are refused, and leave nothing behind.
+//! Tests that malicious archives are rejected and leave nothing behind.
 //!
-//! How: each archive is honest but for one thing. It is loaded into a store
-//! that already holds a good image; the load must fail, the message must name
-//! the entry and the reason, nothing outside the store may have changed, and
-//! the store must hold exactly the files it held before. What is legal but
-//! dangerous (devices, links) is in `layers`.
+//! Each archive has exactly one defect and is loaded into a store that already has a valid image.
+//! The load must fail with a message that names the entry and the reason. Nothing outside the store
+//! may change, and the store must contain exactly the same files as before. Entries that are valid
+//! but dangerous (devices, links) are tested in `layers`.
 
 use super::build::*;
 use crate::{Digest, Platform, Store};
@@ -12,7 +11,7 @@ use serde_json::json;
 use std::{fs, path::Path};
 use tar::EntryType;
 
-/// An archive and what the refusal must say.
+/// An invalid archive and the strings that its error must contain.
 struct Case {
     what: &'static str,
     archive: Vec<u8>,
@@ -27,12 +26,12 @@ fn case(what: &'static str, archive: Vec<u8>, says: &[&'static str]) -> Case {
     }
 }
 
-/// A layer that is wrong, in an archive that is right.
+/// Builds a case with an invalid layer in an otherwise valid archive.
 fn layer(what: &'static str, tar: Tar, says: &[&'static str]) -> Case {
     case(what, layout("bad:1", &[hello(), tar.done()]).tar(), says)
 }
 
-/// A tar of three blocks whose one file is almost all hole.
+/// Returns a three-block tar with one sparse file that is almost entirely a hole.
 fn sparse() -> Tar {
     let size = 15 << 20;
     let mut header = Tar::header(EntryType::GNUSparse, b"sparse", b"", 512, 0o644);
@@ -263,7 +262,7 @@ fn packed(name: &str, body: &[u8], pack: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     layout.tar()
 }
 
-/// The blob is what its digest says, but ends in the middle.
+/// Returns an archive whose compressed layer matches its digest but is truncated.
 fn cut_layer(pack: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let noise: Vec<u8> = (0..60_000_u32)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
@@ -278,7 +277,7 @@ fn cut_layer(pack: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
 }
 
 fn bad_layouts() -> Vec<Case> {
-    // Nothing of it is in the store yet: what is here need not be sent.
+    // Use a layer that is not in the store yet, because an archive may omit existing blobs.
     let good = || layout("bad:1", &[Tar::new().file("new", "x").done()]);
     let host = Platform::host().to_string();
     let mut lying_blob = good();
@@ -293,7 +292,7 @@ fn bad_layouts() -> Vec<Case> {
         .insert("../../../escaped".into(), b"x".to_vec());
     let mut strange_hex = good();
     strange_hex.blobs.insert("abc".into(), b"x".to_vec());
-    // A config that promises other layers than it has.
+    // A config whose diff IDs do not match the layers.
     let mut lying_diff = Layout::default();
     let image = lying_diff.image(&host, &[(hello(), Tar::new().file("other", "x").done())]);
     lying_diff.name(image, "bad:1");
@@ -325,7 +324,7 @@ fn bad_layouts() -> Vec<Case> {
     let mut named = Layout::default();
     let image = named.image(&host, &plain(&[hello()]));
     named.name(image, "Bad/NAME:1");
-    // Two indexes cannot hold each other's digest, but each can hold many.
+    // Digests make index cycles impossible, but indexes can nest deeply.
     let mut nested = Layout::default();
     let mut inner = nested.image(&host, &plain(&[hello()]));
     for _ in 0..6 {
@@ -461,7 +460,7 @@ fn bad_layouts() -> Vec<Case> {
 }
 
 #[test]
-fn every_hostile_archive_is_refused_and_leaves_nothing() {
+fn rejects_every_malicious_archive_and_leaves_no_files() {
     let outer = tempfile::tempdir().unwrap();
     let data = outer.path().join("a/b/c/data");
     fs::create_dir_all(&data).unwrap();
@@ -511,7 +510,7 @@ fn every_hostile_archive_is_refused_and_leaves_nothing() {
     assert_eq!(names, [["good:1"]]);
 }
 
-/// Anything beside the archives and the store's own folder.
+/// Returns true if `outer` contains anything besides the archives and the store's directory.
 fn exists_outside(outer: &Path, data: &Path) -> bool {
     let own = data.strip_prefix(outer).unwrap().display().to_string();
     paths(outer).iter().any(|path| {
@@ -520,7 +519,7 @@ fn exists_outside(outer: &Path, data: &Path) -> bool {
 }
 
 #[test]
-fn noise_never_panics_and_never_stays() {
+fn randomly_corrupted_archives_never_panic_or_leave_files() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let before = paths(folder.path());

@@ -1,4 +1,4 @@
-//! Layers that are kept unpacked alone, and are the same blobs to who asks for them.
+//! Tests that layers stored only in unpacked form are rebuilt as identical blobs.
 
 use super::build::*;
 use crate::{
@@ -14,7 +14,7 @@ use std::{
 };
 use tar::EntryType;
 
-/// Bytes that do not repeat.
+/// Returns pseudo-random bytes.
 fn noise(length: usize) -> Vec<u8> {
     let blocks = (0_u32..).flat_map(|block| *Digest::of(&block.to_be_bytes()).bytes());
     blocks.take(length).collect()
@@ -24,7 +24,7 @@ fn large(name: &str) -> Vec<u8> {
     Tar::new().file(name, noise(150_000)).done()
 }
 
-/// Whatever a layer may have in it, and something behind its end.
+/// Returns a layer with many kinds of entry, and trailing data after the end of the tar.
 fn every_kind() -> Vec<u8> {
     let mut sparse = Tar::header(EntryType::GNUSparse, b"", b"", 512, 0o644);
     {
@@ -67,7 +67,8 @@ fn every_kind() -> Vec<u8> {
     tar
 }
 
-/// An image `both:1`, of which the other platform's is not unpacked: it has the layer.
+/// Returns an archive of `both:1` in which `layer` belongs to a foreign platform and is therefore
+/// not unpacked.
 fn for_two_platforms(layer: &[u8]) -> Vec<u8> {
     let host = Platform::host().to_string();
     let foreign = match host.as_str() {
@@ -135,7 +136,7 @@ impl Node {
 }
 
 #[test]
-fn a_layer_is_kept_once_and_is_the_same_from_any_byte_on() {
+fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
     let (mut here, layer) = (node(), every_kind());
     let blob = Digest::of(&layer);
     load(&here.1, &layout("x:1", &[hello(), layer.clone()]).tar()).unwrap();
@@ -167,7 +168,7 @@ fn a_layer_is_kept_once_and_is_the_same_from_any_byte_on() {
 }
 
 #[test]
-fn what_is_packed_in_a_compressed_layer_is_to_be_had_by_itself() {
+fn the_content_of_a_compressed_layer_is_readable_by_its_diff_id() {
     let (here, layer) = (node(), large("file"));
     let (packed, blob) = (gzip(&layer), Digest::of(&layer));
     let mut images = Layout::default();
@@ -182,7 +183,7 @@ fn what_is_packed_in_a_compressed_layer_is_to_be_had_by_itself() {
 }
 
 #[test]
-fn what_is_saved_is_what_was_loaded() {
+fn a_saved_layer_is_identical_to_the_loaded_one() {
     let (here, there, layer) = (node(), node(), every_kind());
     load(&here.1, &layout("x:1", &[hello(), layer.clone()]).tar()).unwrap();
     let saved = here.save("x:1").unwrap();
@@ -195,7 +196,7 @@ fn what_is_saved_is_what_was_loaded() {
     assert!(bytes == layer);
     load(&there.1, &saved).unwrap();
     assert_eq!(Digest::of(&there.save("x:1").unwrap()), Digest::of(&saved));
-    // Nor does another load, with and without a promise, write it again.
+    // Writing the layer again, with or without an expected digest, creates no blob file.
     load(&here.1, &saved).unwrap();
     let mut lease = Lease::new(&here.1.inner);
     let stored = lease.write(&mut layer.as_slice(), None).unwrap();
@@ -203,7 +204,7 @@ fn what_is_saved_is_what_was_loaded() {
 }
 
 #[test]
-fn a_record_of_megabytes_does_not_spoil_a_husk() {
+fn a_layer_with_a_multi_megabyte_pax_record_is_rebuilt_correctly() {
     let here = node();
     let mut comment = noise(3 << 20);
     comment.retain(|byte| *byte != b'\n');
@@ -216,7 +217,7 @@ fn a_record_of_megabytes_does_not_spoil_a_husk() {
 }
 
 #[test]
-fn a_layer_that_writes_a_name_twice_stays_packed() {
+fn a_layer_with_a_duplicate_path_keeps_its_blob_file() {
     let here = node();
     let twice = [noise(70_000), noise(70_001)].map(|content| Tar::new().file("a", content));
     let [mut layer, second] = twice;
@@ -228,7 +229,7 @@ fn a_layer_that_writes_a_name_twice_stays_packed() {
 }
 
 #[test]
-fn a_layer_that_changed_on_disk_is_missing_until_it_comes_again() {
+fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
     let damages: [fn(&Path); 3] = [
         |file| {
             let mut bytes = fs::read(file).unwrap();
@@ -265,7 +266,7 @@ fn a_layer_that_changed_on_disk_is_missing_until_it_comes_again() {
 }
 
 #[test]
-fn who_reads_a_removed_layer_does_no_harm_to_the_one_that_came_again() {
+fn a_reader_of_a_removed_layer_does_not_damage_the_reloaded_one() {
     let here = node();
     let layer = large("file");
     let (blob, archive) = (
@@ -282,7 +283,7 @@ fn who_reads_a_removed_layer_does_no_harm_to_the_one_that_came_again() {
 }
 
 #[test]
-fn a_husk_goes_only_when_the_packed_layer_is_there() {
+fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
     let here = node();
     let layer = large("file");
     let blob = Digest::of(&layer);
@@ -292,13 +293,13 @@ fn a_husk_goes_only_when_the_packed_layer_is_there() {
     assert!(here.read(&blob).unwrap() == layer);
     fs::write(&came, &layer).unwrap();
     blobs.adopt(&came, &blob).unwrap();
-    // With another image the table has a new layer.
+    // Load another image, so that the table's layers change.
     load(&here.1, &layout("y:1", &[hello()]).tar()).unwrap();
     assert!(here.packed(&blob).exists() && here.husks() == 0);
 }
 
 #[test]
-fn a_load_speaks_for_no_layer_that_somebody_else_is_unpacking() {
+fn a_load_does_not_commit_layers_that_another_thread_is_unpacking() {
     let (here, layer) = (node(), large("file"));
     let chain = Digest::of(&layer);
     lock(&here.1.inner.state).unpacked.insert(chain, 150_000);
@@ -309,11 +310,11 @@ fn a_load_speaks_for_no_layer_that_somebody_else_is_unpacking() {
 }
 
 #[test]
-fn an_image_whose_layer_is_lost_is_whole_when_that_comes_again() {
+fn an_image_with_a_lost_layer_is_complete_again_after_reloading() {
     let mut here = node();
     let archive = layout("x:1", &[hello(), large("file")]).tar();
     let id = load(&here.1, &archive).unwrap()[0].id;
-    // The small one is still packed, and becomes a folder again.
+    // The small layer still has its blob file, so it can be unpacked again.
     for (number, stays) in [(0, true), (1, false)] {
         fs::remove_dir_all(&here.1.layers(&id).unwrap()[number]).unwrap();
         here = here.restarted();
@@ -329,7 +330,7 @@ fn an_image_whose_layer_is_lost_is_whole_when_that_comes_again() {
 }
 
 #[test]
-fn other_bytes_do_not_take_the_place_of_a_layer() {
+fn data_with_the_wrong_digest_does_not_replace_a_layer() {
     let here = node();
     let layer = large("file");
     let blob = Digest::of(&layer);
@@ -346,12 +347,12 @@ fn other_bytes_do_not_take_the_place_of_a_layer() {
 }
 
 #[test]
-fn a_blob_outlives_the_image_whose_folder_makes_it() {
+fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
     let here = node();
     let (layer, other) = (large("shared"), Tar::new().file("other", "other").done());
     let blob = Digest::of(&layer);
     let is_whole = || here.read(&blob).is_ok_and(|bytes| bytes == layer);
-    // On two other layers it becomes two folders, of which one will do.
+    // On two different parents the layer gets two directories, and either one is enough.
     for (name, below) in [("a:1", hello()), ("b:1", other)] {
         load(&here.1, &layout(name, &[below, layer.clone()]).tar()).unwrap();
     }
@@ -365,7 +366,7 @@ fn a_blob_outlives_the_image_whose_folder_makes_it() {
     here.save("both:1").unwrap();
     let here = here.restarted();
     here.save("both:1").unwrap();
-    // Nor does it go when the card does not tell who needs it.
+    // The layer is also kept if the tar-split metadata cannot be listed.
     let (husks, aside) = (here.path("blobs/husks"), here.path("aside"));
     fs::rename(&husks, &aside).unwrap();
     here.1.prune(false, &[], &|_| false).unwrap_err();
@@ -376,7 +377,7 @@ fn a_blob_outlives_the_image_whose_folder_makes_it() {
 }
 
 #[test]
-fn a_crash_leaves_the_blob_or_what_makes_it() {
+fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
     let mut here = node();
     load(&here.1, &layout("old:1", &[hello()]).tar()).unwrap();
     let table = here.path("images/table.json");
@@ -385,7 +386,7 @@ fn a_crash_leaves_the_blob_or_what_makes_it() {
     let blob = Digest::of(&layer);
     let archive = layout("new:1", &[hello(), layer.clone()]).tar();
 
-    // All is there but the table's word.
+    // Crash after unpacking, before the table is written.
     load(&here.1, &archive).unwrap();
     fs::write(here.packed(&blob), &layer).unwrap();
     fs::write(&table, before).unwrap();
@@ -394,14 +395,14 @@ fn a_crash_leaves_the_blob_or_what_makes_it() {
     assert_eq!(here.1.missing(&[blob]), [blob]);
     assert_eq!(paths(&here.path("layers")), folders);
 
-    // The table has spoken, and the blob is still there.
+    // Crash after the table is written, before the blob file is deleted.
     load(&here.1, &archive).unwrap();
     fs::write(here.packed(&blob), &layer).unwrap();
     here = here.restarted();
     assert!(!here.packed(&blob).exists());
     assert!(here.read(&blob).unwrap() == layer);
 
-    // Both tables are lost, with the blob there and without it.
+    // Both copies of the table are lost, with and without the blob file.
     for is_packed in [false, true] {
         if is_packed {
             fs::write(here.packed(&blob), &layer).unwrap();

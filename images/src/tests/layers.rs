@@ -1,4 +1,4 @@
-//! What one layer's entries become on disk, and how layers lie on each other.
+//! Tests of how layer entries are unpacked to disk and how layers stack.
 
 use super::build::*;
 use crate::Store;
@@ -91,7 +91,7 @@ fn owners_modes_times_links_and_devices_are_kept() {
     assert_eq!(xattr(&ping, "trusted.overlay.redirect"), None);
     assert_eq!(fs::read(root.join("etc/a")).unwrap(), b"second");
     assert_eq!(fs::read(root.join("etc/dir")).unwrap(), b"a file now");
-    // Nobody but root may reach set-id programs of images.
+    // Only root may access the setuid and setgid programs of images.
     let mode = fs::metadata(root.parent().unwrap())
         .unwrap()
         .permissions()
@@ -123,8 +123,8 @@ fn writing_through_links_stays_inside_the_layer() {
             .unwrap()
             .is_symlink()
     );
-    // A link that leaves by name is only text, until it is written through:
-    // then it means the same path inside.
+    // A symlink to an outside path is harmless. Writing through it resolves the path inside the
+    // layer.
     let store = Store::open_with(&outer.path().join("data2"), small()).unwrap();
     let tar = Tar::new()
         .symlink("abs", victim.to_str().unwrap())
@@ -135,7 +135,7 @@ fn writing_through_links_stays_inside_the_layer() {
 }
 
 #[test]
-fn whiteouts_become_overlays_own() {
+fn whiteouts_are_converted_to_the_overlayfs_format() {
     let folder = tempfile::tempdir().unwrap();
     let lower = Tar::new()
         .folder("gone/")
@@ -197,7 +197,7 @@ fn whiteouts_become_overlays_own() {
 }
 
 #[test]
-fn an_opaque_root_hides_all_below() {
+fn an_opaque_root_hides_all_lower_layers() {
     let folder = tempfile::tempdir().unwrap();
     let lower = Tar::new().folder("a/").file("a/x", "").file("b", "").done();
     let upper = Tar::new()
@@ -209,7 +209,7 @@ fn an_opaque_root_hides_all_below() {
     assert_eq!(overlay(folder.path(), &dirs), ["a", "a/y"]);
 }
 
-/// What the kernel shows of the stack.
+/// Mounts the layers with overlayfs and returns the visible paths.
 fn overlay(folder: &Path, dirs: &[PathBuf]) -> Vec<String> {
     let view = folder.join("view");
     fs::create_dir_all(&view).unwrap();
@@ -227,7 +227,7 @@ fn overlay(folder: &Path, dirs: &[PathBuf]) -> Vec<String> {
 }
 
 #[test]
-fn implied_folders_look_like_those_below() {
+fn implicit_directories_inherit_metadata_from_lower_layers() {
     let folder = tempfile::tempdir().unwrap();
     let mut secret = Tar::header(EntryType::Directory, b"secret/", b"", 0, 0o1770);
     secret.set_uid(7);
@@ -252,7 +252,7 @@ fn implied_folders_look_like_those_below() {
 }
 
 #[test]
-fn a_sparse_file_is_whole() {
+fn a_sparse_file_is_unpacked_with_its_full_content() {
     let folder = tempfile::tempdir().unwrap();
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(EntryType::GNUSparse);

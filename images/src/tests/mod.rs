@@ -1,5 +1,5 @@
-//! Whole archives, honest and hostile, against a whole store. The parts have
-//! their own tests beside them.
+//! Tests that load valid and malicious archives into a complete store. Unit tests are in the
+//! individual modules.
 
 mod build;
 mod bundles;

@@ -1,4 +1,4 @@
-//! Names, ids, and who may take an image away.
+//! Tests of tags, image IDs and the rules for removing images.
 
 use super::build::*;
 use crate::{Digest, Kind, Removed, Store, Use};
@@ -23,7 +23,7 @@ fn using(image: Digest, running: bool) -> Use {
 }
 
 #[test]
-fn an_image_is_found_by_every_way_to_say_it() {
+fn resolves_an_image_by_name_id_prefix_and_digest() {
     let (_folder, store) = store_with(&["web:1", "web:latest"]);
     let image = store.resolve("web", None).unwrap();
     let target = image.target.digest;
@@ -52,7 +52,7 @@ fn an_image_is_found_by_every_way_to_say_it() {
 }
 
 #[test]
-fn a_moved_name_leaves_its_image_without_one() {
+fn moving_a_tag_leaves_the_old_image_untagged() {
     let (_folder, store) = store_with(&["a:1"]);
     let old = store.resolve("a:1", None).unwrap();
     let new = Tar::new().file("new", "x").done();
@@ -60,7 +60,7 @@ fn a_moved_name_leaves_its_image_without_one() {
     assert_eq!(loaded[0].replaced, Some(old.id));
     let old = store.resolve(&old.id.hex(), None).unwrap();
     assert!(old.repo_tags.is_empty());
-    // Pinned by digest it is still found: a service may say so.
+    // It can still be found by digest, which a service may have pinned.
     let pinned = format!("a:1@{}", old.target.digest);
     assert_eq!(store.resolve(&pinned, None).unwrap().id, old.id);
     let pruned = store.prune(false, &[], &|_| false).unwrap();
@@ -88,7 +88,7 @@ fn removal_follows_dockers_rules() {
             "conflict: unable to delete {short} (must be forced) - image is referenced in multiple repositories"
         )
     );
-    // One of two names goes whoever uses the image.
+    // One of two tags can be removed even while a container uses the image.
     let removed = store.remove("b", false, &[using(id, true)]).unwrap();
     assert_eq!(removed.first(), Some(&Removed::Untagged("b:latest".into())));
     assert!(!removed.iter().any(|r| matches!(r, Removed::Deleted(_))));
@@ -110,7 +110,7 @@ fn removal_follows_dockers_rules() {
             "conflict: unable to delete {short} (cannot be forced) - image is being used by running container 0123456789ab"
         )
     );
-    // By name and force the name goes, a running container's image stays.
+    // Force removal by name removes the tag, but keeps a running container's image.
     store.remove("a:1", true, &[using(id, true)]).unwrap();
     assert!(store.resolve(&short, None).unwrap().repo_tags.is_empty());
     let removed = store.remove(&short, false, &[]).unwrap();
@@ -127,13 +127,13 @@ fn removal_follows_dockers_rules() {
 }
 
 #[test]
-fn what_a_container_uses_outlives_a_forced_removal() {
+fn an_image_in_use_survives_a_forced_removal() {
     let (folder, store) = store_with(&["a:1", "b:1"]);
     let id = store.resolve("a:1", None).unwrap().id;
     store.remove("a:1", true, &[using(id, false)]).unwrap();
     assert!(store.resolve("a:1", None).is_err() && store.resolve(&id.hex(), None).is_err());
     assert!(store.layers(&id).unwrap().iter().all(|dir| dir.is_dir()));
-    // Also across a restart, for as long as the container is there.
+    // It also survives a restart, for as long as the container exists.
     drop(store);
     let store = Store::open_with(folder.path(), small()).unwrap();
     store.gc(&BTreeSet::from([id])).unwrap();
@@ -144,7 +144,7 @@ fn what_a_container_uses_outlives_a_forced_removal() {
     drop(hold);
     assert!(store.gc(&BTreeSet::new()).unwrap() > 0);
     assert!(store.layers(&id).is_err());
-    // The other image shares a layer and is whole.
+    // The other image shares a layer and is intact.
     let other = store.resolve("b:1", None).unwrap();
     assert!(
         store
@@ -160,7 +160,7 @@ fn what_a_container_uses_outlives_a_forced_removal() {
 }
 
 #[test]
-fn prune_spares_what_is_used_named_held_or_kept() {
+fn prune_skips_used_tagged_held_and_filtered_images() {
     let (_folder, store) = store_with(&["a:1", "b:1", "c:1", "d:1"]);
     let id = |name: &str| store.resolve(name, None).unwrap().id;
     let (a, b, c) = (id("a:1"), id("b:1"), id("c:1"));
@@ -180,7 +180,7 @@ fn prune_spares_what_is_used_named_held_or_kept() {
 }
 
 #[test]
-fn tags_are_checked() {
+fn rejects_invalid_tags_and_unknown_images() {
     let (_folder, store) = store_with(&["a:1"]);
     assert!(
         store

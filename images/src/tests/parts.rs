@@ -1,4 +1,4 @@
-//! Images that come in parts from another store.
+//! Tests of transferring images in parts from another store.
 
 use super::build::{Layout, Tar, layout, load, plain};
 use crate::{
@@ -11,7 +11,7 @@ use std::{
     os::unix::fs::FileExt,
 };
 
-/// Bytes that do not repeat.
+/// Returns pseudo-random bytes.
 pub(super) fn noise(seed: u32, length: usize) -> Vec<u8> {
     let mut state = seed;
     let next = std::iter::repeat_with(move || {
@@ -21,7 +21,7 @@ pub(super) fn noise(seed: u32, length: usize) -> Vec<u8> {
     next.take(length).collect()
 }
 
-/// A layer of three parts; one byte of a small file in it may differ.
+/// Returns a layer of three parts, in which `changed` is the content of a one-byte file.
 pub(super) fn layer(changed: u8) -> Vec<u8> {
     Tar::new()
         .file("first", noise(1, 1_500_000))
@@ -59,7 +59,7 @@ fn take_documents(from: &Store, fetch: &mut Fetch) {
     }
 }
 
-/// Takes one part; gives how many bytes that were.
+/// Transfers one part and returns the number of bytes transferred.
 pub(super) fn take(from: &Store, layer: &Digest, partial: &Partial, part: u32) -> usize {
     let offer = from.offer(layer).unwrap();
     let mut bytes = Vec::new();
@@ -73,7 +73,7 @@ pub(super) fn take(from: &Store, layer: &Digest, partial: &Partial, part: u32) -
 }
 
 #[test]
-fn an_image_comes_in_parts_and_what_was_kept_is_not_taken_again() {
+fn a_download_in_parts_resumes_after_a_restart() {
     let (there, target) = holder("web:1", layer(1));
     let mut here = node();
     let mut fetch = begin(&here.1, &there.1, "web:1", target);
@@ -86,7 +86,7 @@ fn an_image_comes_in_parts_and_what_was_kept_is_not_taken_again() {
     assert_eq!(partial.lacking(), [0, 1, 2]);
     let first = take(&there.1, &layer, &partial, 1);
 
-    // What is here already goes on to others, and nothing else does.
+    // Only the parts already received are served to peers.
     let offer = here.1.offer(&layer).unwrap();
     offer
         .read(1, PART_BYTES + CHUNK_BYTES_MAX as u64, &mut [0; 9])
@@ -127,10 +127,10 @@ fn an_image_comes_in_parts_and_what_was_kept_is_not_taken_again() {
 }
 
 #[test]
-fn no_chunk_comes_that_any_layer_here_has() {
+fn chunks_present_in_any_local_layer_are_not_downloaded() {
     const FILE: usize = 400_000;
     let here = node();
-    // Each of many other images has a little of it, and much else.
+    // Each of many other images shares a small part of the new layer.
     let mut files = Tar::new();
     for seed in 0..8 {
         let other = Tar::new().file("own", noise(100 + seed, 3 * FILE));
@@ -138,7 +138,7 @@ fn no_chunk_comes_that_any_layer_here_has() {
         load(&here.1, &layout(&format!("other{seed}:1"), &[other]).tar()).unwrap();
         files = files.file(&format!("file{seed}"), noise(seed, FILE));
     }
-    // What the card has spoilt of one is not taken.
+    // Chunks that are corrupt on disk are not reused.
     let spoilt = here.1.resolve("other0:1", None).unwrap();
     let spoilt = here.1.layer_folders(&spoilt)[0].join("shared");
     fs::write(spoilt, noise(99, FILE)).unwrap();
@@ -152,12 +152,12 @@ fn no_chunk_comes_that_any_layer_here_has() {
         .map(|part| take(&there.1, &layer, &partial, part))
         .sum();
     assert!(fetch.close(&partial).unwrap());
-    // That file, and the chunks in which two files meet.
+    // Only the corrupt file and the chunks that span file boundaries are transferred.
     assert!((FILE..2 * FILE).contains(&sent), "{sent} bytes of {size}");
 }
 
 #[test]
-fn what_is_in_a_layer_twice_comes_once() {
+fn duplicate_chunks_of_a_layer_are_downloaded_once() {
     const FILE: usize = 1_500_000;
     let files = Tar::new().file("one", noise(1, FILE));
     let files = files.file("zeros", vec![0; 3 * FILE]);
@@ -168,7 +168,7 @@ fn what_is_in_a_layer_twice_comes_once() {
     let list = there.1.chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     let mut sent = take(&there.1, &layer, &partial, 0);
-    // A power cut leaves what came in its second place only.
+    // Simulate a power failure that leaves only the second copy of the received chunks.
     let path = here.0.path().join("blobs/partial").join(layer.hex());
     let file = File::options().write(true).open(path).unwrap();
     file.write_all_at(&[7; 500_000], 100_000).unwrap();
@@ -181,14 +181,14 @@ fn what_is_in_a_layer_twice_comes_once() {
 }
 
 #[test]
-fn what_a_power_cut_took_comes_again_and_nothing_else() {
+fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
     let (there, target) = holder("web:1", layer(1));
     let mut here = node();
     let mut fetch = begin(&here.1, &there.1, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
     let list = there.1.chunks(&layer).unwrap();
     let path = here.0.path().join("blobs/partial").join(layer.hex());
-    // What was written and had not reached the card: a block, and the end.
+    // Simulate unsynced writes: one lost block, and a truncated end.
     const END: u64 = 1_800_000;
     type Damage = fn(&File);
     let losses: [(Damage, u64); 2] = [
@@ -210,7 +210,7 @@ fn what_a_power_cut_took_comes_again_and_nothing_else() {
         fetch = begin(&here.1, &there.1, "web:1", target);
         let partial = fetch.open(layer, size, &list).unwrap();
         let lost = before - partial.kept_bytes();
-        // Whole chunks, at both of its ends.
+        // Loss is rounded up to whole chunks at both ends.
         let most = bytes + 2 * CHUNK_BYTES_MAX as u64;
         assert!(lost > 0 && lost <= most, "{lost} bytes are lost");
     }
@@ -228,7 +228,7 @@ fn what_a_power_cut_took_comes_again_and_nothing_else() {
 }
 
 #[test]
-fn two_updates_at_once_share_what_comes() {
+fn two_concurrent_fetches_share_downloaded_layers() {
     let there = node();
     let names = ["web:2", "db:2"];
     for name in names {
@@ -248,7 +248,7 @@ fn two_updates_at_once_share_what_comes() {
         }
         assert!(fetch.close(&partial).unwrap());
     };
-    // Both lack all, and each brings some of it.
+    // Both lack all their layers, and each downloads some of them.
     let (of_web, of_db) = (web.layers().unwrap(), db.layers().unwrap());
     assert_eq!((of_web.len(), of_db[0]), (2, of_web[0]));
     bring(&mut db, of_db[1]);
@@ -257,7 +257,7 @@ fn two_updates_at_once_share_what_comes() {
     bring(&mut web, of_web[1]);
     web.finish(&mut |_| {}).unwrap();
     drop(web);
-    // One image goes before the other is whole, which keeps what it came with.
+    // Remove one image before the other is complete. The shared layer must survive.
     here.1.prune(true, &[], &|_| false).unwrap();
     assert!(here.1.resolve("web:2", None).is_err());
     assert!(db.layers().unwrap().is_empty());
@@ -269,7 +269,7 @@ fn two_updates_at_once_share_what_comes() {
 }
 
 #[test]
-fn a_small_change_moves_a_small_part() {
+fn a_small_change_in_a_layer_transfers_few_bytes() {
     let (there, target) = holder("web:2", layer(2));
     for before in ["web:1", "another:1"] {
         let (here, _) = holder(before, layer(1));
@@ -291,7 +291,7 @@ fn a_small_change_moves_a_small_part() {
 }
 
 #[test]
-fn an_older_layer_without_a_sample_is_looked_at_beside_others_that_have_one() {
+fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
     let parts = ["a", "b", "c", "d"].into_iter().zip(1..);
     let parts: Vec<_> = parts
         .map(|(name, seed)| (name, noise(seed, 1_500_000)))
@@ -303,7 +303,7 @@ fn an_older_layer_without_a_sample_is_looked_at_beside_others_that_have_one() {
     };
     let new = with_all(Tar::new().file("version", "2"));
     let (there, target) = holder("web:2", new);
-    // Nothing makes a layer again that writes a name twice.
+    // A layer with a duplicate path cannot be rebuilt, so it has no sample.
     let old = Tar::new().file("version", "none").file("version", "1");
     let (here, _) = holder("web:1", with_all(old));
     for (name, part) in parts.iter().take(3) {
@@ -319,7 +319,7 @@ fn an_older_layer_without_a_sample_is_looked_at_beside_others_that_have_one() {
 }
 
 #[test]
-fn what_two_layers_of_an_image_have_in_common_moves_once() {
+fn chunks_shared_by_two_layers_of_an_image_are_transferred_once() {
     let (here, there) = (node(), node());
     load(&there.1, &layout("web:1", &[layer(1), layer(2)]).tar()).unwrap();
     let target = there.1.resolve("web:1", None).unwrap().target.digest;
@@ -338,7 +338,7 @@ fn what_two_layers_of_an_image_have_in_common_moves_once() {
 }
 
 #[test]
-fn a_tag_stays_with_what_a_person_brought_later() {
+fn a_fetch_does_not_move_a_tag_from_a_newer_user_loaded_image() {
     let (there, target) = holder("web:1", layer(1));
     let here = node();
     let options = ImportOptions {
@@ -361,7 +361,7 @@ fn a_tag_stays_with_what_a_person_brought_later() {
     let image = here.1.resolve(&pinned, None).unwrap();
     assert_eq!(image.target.digest, target);
 
-    // What came by itself has no such claim.
+    // An automatically fetched image does lose the tag.
     here.1.came_by_itself(&tagged.target.digest).unwrap();
     let mut fetch = begin(&here.1, &there.1, &pinned, target);
     fetch.finish(&mut |_| {}).unwrap();
@@ -369,7 +369,7 @@ fn a_tag_stays_with_what_a_person_brought_later() {
 }
 
 #[test]
-fn lies_are_found_out() {
+fn detects_wrong_documents_chunk_lists_and_chunks() {
     let (there, target) = holder("web:1", layer(1));
     let here = node();
     let mut fetch = begin(&here.1, &there.1, "web:1", target);
@@ -384,7 +384,7 @@ fn lies_are_found_out() {
     assert_eq!(partial.kept_bytes(), 0);
     drop(partial);
 
-    // A list and parts that fit each other, but not the layer.
+    // A chunk list and parts that match each other, but not the layer's digest.
     let other = noise(9, usize::try_from(size).unwrap());
     let (liar, blob) = (node(), Digest::of(&other));
     fs::write(liar.0.path().join("blobs/sha256").join(blob.hex()), &other).unwrap();
@@ -400,7 +400,7 @@ fn lies_are_found_out() {
     assert!(fetch.finish(&mut |_| {}).is_err(), "a layer lacks");
     assert_eq!(here.1.count(), 0);
 
-    // A blob that changed on the disk is not told of.
+    // No chunk list is served for a blob that is corrupt on disk.
     let path = there.0.path().join("blobs/sha256").join(layer.hex());
     fs::write(path, &other).unwrap();
     let damaged = there.1.chunks(&layer).unwrap_err();
@@ -408,7 +408,7 @@ fn lies_are_found_out() {
 }
 
 #[test]
-fn what_is_not_for_this_machine_is_named() {
+fn reports_an_image_that_has_no_variant_for_the_host() {
     let there = node();
     let mut layout = super::build::Layout::default();
     let link = layout.image("linux/s390x", &super::build::plain(&[layer(1)]));
@@ -433,7 +433,7 @@ fn what_is_not_for_this_machine_is_named() {
 }
 
 #[test]
-fn a_board_takes_the_variant_for_its_platform_alone() {
+fn a_node_fetches_only_the_variant_for_its_platform() {
     let platforms = ["linux/arm64", "linux/arm/v7"];
     let layers = platforms.map(|platform| Tar::new().file("platform", platform).done());
     let mut layout = Layout::default();
@@ -458,7 +458,7 @@ fn a_board_takes_the_variant_for_its_platform_alone() {
 }
 
 #[test]
-fn a_full_card_refuses_before_anything_moves() {
+fn an_image_too_large_for_the_disk_is_rejected_before_download() {
     let here = node();
     let layer = Digest::of(b"far too large");
     let config = super::build::config(&Platform::host().to_string(), vec![layer]);
@@ -480,7 +480,7 @@ fn a_full_card_refuses_before_anything_moves() {
         assert!(refused.message.starts_with("no space left on device"));
     };
     is_refused();
-    // What has come is still to be unpacked.
+    // A downloaded layer still needs space to be unpacked.
     let blob = here.0.path().join("blobs/sha256").join(layer.hex());
     fs::write(blob, b"far too large").unwrap();
     is_refused();

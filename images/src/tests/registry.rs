@@ -1,5 +1,5 @@
-//! Pulls from a registry made by hand: one that wants tokens, breaks off, and
-//! lies.
+//! Tests of pulling from a mock registry that requires tokens, drops connections and serves corrupt
+//! data.
 
 use super::build::{Layout, Tar, layout, load, plain, small};
 use crate::{
@@ -14,32 +14,33 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Bytes of a layer that a connection is to break off in.
+/// Minimum size of the layer whose download is interrupted.
 const LAYER_BYTES: usize = 400_000;
 
-/// What it has, does and was asked.
+/// A mock registry: its content, its behaviour and its request log.
 #[derive(Default)]
 struct Registry {
     layout: Layout,
-    /// Tag `1`.
+    /// Hex digest of the index that tag `1` points to.
     target: String,
-    /// It wants to know nobody.
+    /// Requires no authentication.
     is_open: bool,
-    /// Bytes of a blob after which each of so many connections ends.
+    /// For each of the next downloads of the large layer, the number of bytes after which the
+    /// connection closes. Used from last to first.
     cuts: Mutex<Vec<usize>>,
-    /// Lines of requests, with their range.
+    /// The path and range start of each request.
     asked: Mutex<Vec<String>>,
 }
 
 impl Registry {
-    /// Serves until the test ends; gives `HOST:PORT`.
+    /// Serves until the test ends. Returns `HOST:PORT`.
     fn serve(self: &Arc<Self>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
         let (registry, own) = (Arc::clone(self), host.clone());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                // A client that goes away is no failure here.
+                // Ignore clients that disconnect.
                 let _ = registry.answer(stream, &own);
             }
         });
@@ -124,7 +125,7 @@ impl Registry {
         to.write_all(&rest[..cut.unwrap_or(rest.len()).min(rest.len())])
     }
 
-    /// Ranges that the large layer was asked for from.
+    /// Returns the start offsets of all range requests.
     fn ranges(&self) -> Vec<usize> {
         let asked = self.asked.lock().unwrap();
         let ranges = asked
@@ -142,10 +143,11 @@ fn ann() -> Login {
     }
 }
 
-/// An image of one large layer for this machine, and one for another.
+/// Returns a registry with one large-layer image for the host platform, and one image for another
+/// platform.
 fn registry() -> Registry {
     let mut layout = Layout::default();
-    // Such as no packer makes smaller.
+    // Pseudo-random content.
     let mut noise = Digest::of(b"").hex();
     while noise.len() < LAYER_BYTES {
         noise += &Digest::of(noise.as_bytes()).hex();
@@ -162,7 +164,7 @@ fn registry() -> Registry {
     offering(layout, &[other, own])
 }
 
-/// With these images under one name.
+/// Returns a registry that lists `images` in one index.
 fn offering(mut layout: Layout, images: &[Value]) -> Registry {
     let index = json!({"schemaVersion": 2, "manifests": images}).to_string();
     let target = layout.blob(index.as_bytes())["digest"].as_str().unwrap()[7..].to_owned();
@@ -178,7 +180,7 @@ fn open(folder: &Path) -> Store {
 }
 
 #[test]
-fn a_pull_that_breaks_off_goes_on_where_it_was() {
+fn an_interrupted_pull_resumes_at_its_last_offset() {
     let folder = tempfile::tempdir().unwrap();
     let registry = Arc::new(registry());
     registry.cuts.lock().unwrap().extend([100_000, 150_000]);
@@ -190,7 +192,7 @@ fn a_pull_that_breaks_off_goes_on_where_it_was() {
         current: 0,
         total: 0,
     };
-    // This machine loses its power in the midst of it.
+    // Simulate a power failure in the middle of the pull.
     let stopped = store.pull(&name, None, Some(&ann()), &mut |at| {
         last = at;
         match at.current > 200_000 {
@@ -222,14 +224,14 @@ fn a_pull_that_breaks_off_goes_on_where_it_was() {
 }
 
 #[test]
-fn what_a_pull_builds_on_does_not_go_to_make_room_for_the_rest() {
+fn eviction_keeps_the_layers_that_a_pull_reuses() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path());
     let [base, more] = ["base", "more"].map(|name| Tar::new().file(name, name).done());
     load(&store, &layout("old:1", std::slice::from_ref(&base)).tar()).unwrap();
     let old = store.resolve("old:1", None).unwrap().target.digest;
     store.came_by_itself(&old).unwrap();
-    // Every card has more than that on it.
+    // With a threshold of 0%, the disk always counts as full.
     store.keep_below(0, Box::new(InUse::default), Box::new(|_| false));
     let mut images = Layout::default();
     let host = crate::Platform::host().to_string();
@@ -244,7 +246,7 @@ fn what_a_pull_builds_on_does_not_go_to_make_room_for_the_rest() {
 }
 
 #[test]
-fn a_mirror_gives_what_the_hub_would() {
+fn pulls_a_docker_hub_image_from_a_mirror() {
     let folder = tempfile::tempdir().unwrap();
     let mirror = Arc::new(Registry {
         is_open: true,
@@ -259,7 +261,7 @@ fn a_mirror_gives_what_the_hub_would() {
 }
 
 #[test]
-fn what_a_registry_refuses_is_told_as_docker_does() {
+fn registry_errors_use_dockers_messages() {
     let folder = tempfile::tempdir().unwrap();
     let (registry, store) = (Arc::new(registry()), open(folder.path()));
     let host = registry.serve();
@@ -283,7 +285,7 @@ fn what_a_registry_refuses_is_told_as_docker_does() {
 }
 
 #[test]
-fn other_bytes_than_were_promised_are_not_kept() {
+fn a_blob_with_the_wrong_digest_is_not_stored() {
     let folder = tempfile::tempdir().unwrap();
     let mut registry = registry();
     for blob in registry.layout.blobs.values_mut() {

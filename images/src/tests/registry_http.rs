@@ -184,7 +184,7 @@ fn node() -> Node {
 }
 
 #[test]
-fn the_index_is_believed_over_the_config() {
+fn the_platform_in_the_index_overrides_the_config() {
     let (mock, node) = (Mock::start(None, repository_of("linux/s390x")), node());
     node.pull(&mock.host).unwrap();
     let name = format!("{}/app:1", mock.host);
@@ -208,7 +208,7 @@ fn retries_of_a_failing_pull_get_each_manifest_once() {
 }
 
 #[test]
-fn a_rate_limit_is_an_answer_and_its_retry_after_is_obeyed() {
+fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
     let date = "Date: Mon, 01 Jan 2001 00:00:00 GMT\r\nRetry-After: Mon, 01 Jan 2001 00:10:00 GMT";
     for (path, header) in [("/manifests/", "Retry-After: 600"), ("/blobs/", date)] {
         let repository = repository();
@@ -248,7 +248,7 @@ fn a_short_retry_after_is_waited_out() {
 }
 
 #[test]
-fn a_registry_that_moved_gets_the_login_and_its_storage_does_not() {
+fn a_redirected_registry_gets_the_login_but_blob_storage_does_not() {
     let content = repository();
     let storage = Mock::start(None, move |request| match request.header("authorization") {
         _ if request.path().starts_with("/token") => ("200 OK".into(), br#"{"token":"s"}"#.into()),
@@ -291,7 +291,7 @@ fn challenge(request: &Request) -> Response {
 }
 
 #[test]
-fn a_push_states_the_length_of_an_empty_body() {
+fn a_push_sends_content_length_for_an_empty_body() {
     let content = repository();
     let mock = Mock::start(None, move |request| {
         match request.0.split(' ').next().unwrap() {
@@ -336,8 +336,8 @@ fn self_signed(name: &str, last_year: i32) -> (rcgen::Certificate, KeyPair) {
     (params.self_signed(&key).unwrap(), key)
 }
 
-/// Starts a TLS 1.2 registry, and a node that reaches it as `registry.test` through a
-/// CONNECT proxy. With `client`, the registry wants that client certificate.
+/// Starts a TLS 1.2 registry, and a node that reaches it as `registry.test` through a CONNECT
+/// proxy. With `client`, the registry requires that client certificate.
 fn behind_proxy(
     (certificate, key): &(rcgen::Certificate, KeyPair),
     client: Option<&rcgen::Certificate>,
