@@ -1,4 +1,4 @@
-//! `node …`, and `top` for all nodes: who is in the swarm, and how busy.
+//! The `node` commands, and `top` without arguments, which shows each node's load.
 
 use super::command::{Arity, Command, Invocation};
 use super::convert::pairs;
@@ -115,7 +115,7 @@ const LOADS: Listing = Listing {
     headers: &[
         ("Hostname", "HOSTNAME"),
         ("Status", "STATUS"),
-        // An average over a minute, and more than 100 % where processes wait.
+        // A one-minute average. It exceeds 100 % when processes wait for a CPU.
         ("CPU", "LOAD"),
         ("Memory", "MEMORY"),
         ("Tasks", "TASKS"),
@@ -123,7 +123,7 @@ const LOADS: Listing = Listing {
     ],
 };
 
-/// `top`: how busy each node is, as it said last. Also without a leader.
+/// `top`: shows each node's last reported load. Works without a leader.
 pub(super) fn loads(inv: &Invocation) -> Outcome {
     let nodes = inv.client.get("/skep/v1/nodes")?;
     if nodes.elements().is_empty() {
@@ -136,8 +136,8 @@ pub(super) fn loads(inv: &Invocation) -> Outcome {
     LOADS.print(&LOADS.choose("", false), &rows)
 }
 
-/// Boards whose cards came from one image are all called the same: those have
-/// their ids beside the name.
+/// Returns the load rows. Appends the node ID to duplicate hostnames, which are common when nodes
+/// are installed from one disk image.
 fn load_rows(nodes: &[Value]) -> Vec<Value> {
     let mut namesakes: std::collections::BTreeMap<&str, usize> = std::collections::BTreeMap::new();
     for node in nodes {
@@ -156,7 +156,7 @@ fn load_rows(nodes: &[Value]) -> Vec<Value> {
 
 fn load(node: &Value) -> Value {
     let is_up = node.bool("Up");
-    // Told in sixteenths.
+    // Load is reported in sixteenths.
     let share = |path: &str| match is_up {
         true => format!("{}%", node.int(path) * 100 / 16),
         false => "-".to_owned(),
@@ -187,7 +187,7 @@ fn list(inv: &Invocation) -> Outcome {
         &LISTING.choose(flags.str("format"), flags.bool("quiet")),
         &rows,
     )?;
-    // What is amiss with a node that is up has no column: a copied card, say.
+    // No column shows the problems of a ready node, such as a cloned disk, so warn about them.
     for node in nodes {
         let message = node.text("Status.Message");
         if node.text("Status.State") == "ready" && !message.is_empty() && !flags.bool("quiet") {
@@ -227,14 +227,14 @@ fn row(node: &Value, info: &Value) -> Value {
         .done()
 }
 
-/// The id that `self` stands for, or the name as it is.
+/// Resolves `self` to this node's ID. Other names are returned unchanged.
 fn reference(inv: &Invocation, name: &str) -> Answer<String> {
     if name != "self" {
         return Ok(name.to_owned());
     }
     let info = inv.client.get("/info")?;
     match info.text("Swarm.NodeID") {
-        // Asking for the nodes gives the daemon's own reason.
+        // Request `/nodes` to get the daemon's own error message.
         "" => {
             inv.client.get("/nodes")?;
             Err(Fault {
@@ -273,7 +273,7 @@ fn inspect_nodes(inv: &Invocation) -> Outcome {
     exit::print(&page)
 }
 
-/// Labels as `--pretty` prints them, a line each; nothing for none.
+/// Formats labels for `--pretty`, one per line. Returns an empty string if there are none.
 pub(super) fn labels_text(title: &str, labels: &Value) -> String {
     let mut text = String::new();
     for (key, value) in labels.sorted_root() {
@@ -298,7 +298,7 @@ fn pretty_text(node: &Value) -> String {
         line("Name:\t\t\t", node.text("Spec.Name"));
     }
     text += &labels_text("Labels:", node.at("Spec.Labels"));
-    // Docker's own pretty printer puts the zone's name in small letters.
+    // Docker's pretty printer lowercases the time zone name.
     let joined = Moment::parse(node.text("CreatedAt"))
         .map(|at| at.utc_go_text().to_lowercase())
         .unwrap_or_default();
@@ -500,7 +500,8 @@ fn prune(inv: &Invocation) -> Outcome {
     }
 }
 
-/// Names them: where a link is lost, boards are down that run all the same.
+/// Returns a warning that lists the workers to be removed. A node that only lost its link is
+/// reported as down but may still be running.
 fn prune_warning(nodes: &[Value]) -> Option<String> {
     let is_down =
         |node: &&Value| node.text("Status.State") == "down" && node.text("Spec.Role") == "worker";
@@ -523,7 +524,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn who_is_to_be_removed_is_named() {
+    fn the_prune_warning_lists_only_down_workers() {
         let node = |id: &str, role: &str, state: &str| {
             Value::from(json!({
                 "ID": id, "Description": {"Hostname": "pi"}, "Spec": {"Role": role},
@@ -538,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_one_name_are_told_apart() {
+    fn duplicate_hostnames_get_the_node_id_appended() {
         let node = |id: &str, name: &str| Value::from(json!({"ID": id, "Hostname": name}));
         let rows = load_rows(&[node("n1", "pi"), node("n2", "pi"), node("n3", "shop3")]);
         let names: Vec<&str> = rows.iter().map(|row| row.text("Hostname")).collect();
@@ -546,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_down_has_no_load() {
+    fn a_down_node_shows_no_load() {
         let mut node = Value::from(json!({
             "Hostname": "pi", "Up": true, "Load": {"CPU": 4, "Memory": 9},
             "Tasks": {"Count": 3}, "Images": {"Count": 2},

@@ -1,5 +1,5 @@
-//! Progress as the daemon streams it while it loads, imports or pulls: lines
-//! where nobody watches, bars where somebody does.
+//! Displays the daemon's progress stream for load, import and pull: bars on a terminal, plain lines
+//! otherwise.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
@@ -9,11 +9,11 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use super::exit::{self, Exit, Outcome};
 use super::json::Value;
 
-/// A line longer than this is no progress.
+/// Maximum length of a progress message.
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Shows a stream of progress to its end; what the daemon says went wrong is
-/// the failure. Quiet shows nothing but that.
+/// Displays a progress stream until it ends, and returns any error that it reports. `quiet`
+/// suppresses all other output.
 pub(super) fn show(from: impl Read, quiet: bool) -> Outcome {
     each(from, quiet, exit::print)
 }
@@ -61,7 +61,7 @@ fn each(from: impl Read, quiet: bool, print: impl Fn(&str) -> Outcome) -> Outcom
     }
 }
 
-/// The line of a message where there is no terminal: nothing for a bar.
+/// Formats a message for non-terminal output. Progress bar updates yield an empty string.
 fn plain(message: &Value) -> String {
     let stream = message.text("stream");
     if !stream.is_empty() {
@@ -77,7 +77,7 @@ fn plain(message: &Value) -> String {
     }
 }
 
-/// A bar an id.
+/// One progress bar per message ID.
 #[derive(Default)]
 struct Bars {
     screen: MultiProgress,
@@ -117,7 +117,7 @@ impl Bars {
 }
 
 impl Drop for Bars {
-    /// Bars stay on the screen as they last were.
+    /// Leaves the bars on the screen in their last state.
     fn drop(&mut self) {
         for bar in self.bars.values() {
             bar.abandon();
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_without_a_terminal() {
+    fn formats_plain_lines_without_a_terminal() {
         let line = |json: &str| plain(&Value::parse(json.as_bytes()).unwrap());
         assert_eq!(
             line(r#"{"stream":"Loaded image: x\n"}"#),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_daemons_error_is_the_failure() {
+    fn an_error_in_the_stream_fails_the_command() {
         let stream = b"{\"status\":\"x\"}\n{\"errorDetail\":{\"message\":\"no space\"},\"error\":\"no space\"}\n";
         assert_eq!(show(&stream[..], true).unwrap_err().message, "no space");
     }

@@ -1,16 +1,16 @@
-//! Image names, as far as a client reads them.
+//! Minimal parsing of image references for the client.
 
-/// The part before the digest, with the names Docker leaves out left out.
+/// Returns the familiar form of a name, without its digest.
 pub(super) fn without_digest(name: &str) -> String {
     let plain = match name.split_once('@') {
-        // `repo@sha256:…` had no tag; nothing is put in its place.
+        // `repo@sha256:…` has no tag, and none is added.
         Some((plain, _)) => plain,
         None => name,
     };
     familiar(plain)
 }
 
-/// Without `docker.io/` and `library/`.
+/// Strips the `docker.io/` and `library/` prefixes.
 pub(super) fn familiar(name: &str) -> String {
     let short = name
         .strip_prefix("docker.io/")
@@ -18,7 +18,7 @@ pub(super) fn familiar(name: &str) -> String {
     short.unwrap_or(name).to_owned()
 }
 
-/// A name and its tag; none when it has a digest or nothing behind the name.
+/// Splits a name into its repository and optional tag. A digest is not handled.
 pub(super) fn split_tag(name: &str) -> (&str, Option<&str>) {
     match name.rsplit_once(':') {
         Some((repo, tag)) if !tag.contains('/') => (repo, Some(tag)),
@@ -26,8 +26,8 @@ pub(super) fn split_tag(name: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The name with `:latest` when it has neither tag nor digest. What is no name
-/// stays as it is, for the daemon to refuse.
+/// Appends `:latest` to a name without a tag or digest. An invalid name is left unchanged for the
+/// daemon to reject.
 pub(super) fn with_default_tag(name: &str) -> String {
     let is_name = !name.is_empty() && !name.bytes().any(|b| b.is_ascii_uppercase());
     if !is_name || name.contains('@') || split_tag(name).1.is_some() {

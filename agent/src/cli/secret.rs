@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-/// Bytes read at most: more than the swarm takes, so that it says so.
+/// Maximum bytes read. This exceeds the swarm's limit, so that the swarm reports oversized data.
 const BYTES_MAX: u64 = 2 << 20;
 
 const SECRET: &str = "secret";
@@ -150,7 +150,7 @@ fn create(inv: &Invocation, noun: &str) -> Outcome {
     exit::print_line(made.text("ID"))
 }
 
-/// What a file has, or why it cannot be read, in the words of Docker's client.
+/// Reads a file's content. Errors match those of Docker's client.
 fn content(noun: &str, path: &str) -> Outcome<Vec<u8>> {
     files::read(path, BYTES_MAX).map_err(|exit| {
         let text = format!("error reading from {path}: {}", exit.message);

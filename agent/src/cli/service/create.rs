@@ -40,7 +40,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     }
 }
 
-/// The lists of a specification; scalars come after.
+/// Builds the list fields of a service spec. Scalar fields are set afterwards.
 fn specification(inv: &Invocation) -> Outcome<Value> {
     let flags = &inv.flags;
     let mut spec = Value::Null;
@@ -116,7 +116,7 @@ fn task(inv: &Invocation) -> Outcome<Value> {
     Ok(task)
 }
 
-/// An attachment to a network, by its id.
+/// Parses a network attachment and resolves the network to its ID.
 pub(super) fn network(inv: &Invocation, word: &str) -> Outcome<Value> {
     let attachment = convert::networks::attachment(word)?;
     let mut value = Value::Null;
@@ -204,7 +204,7 @@ fn container(inv: &Invocation) -> Outcome<Value> {
     Ok(container)
 }
 
-/// Variables, the last of a name only.
+/// Returns the environment variables, keeping only the last value of each name.
 fn environment(flags: &Flags) -> Outcome<Vec<String>> {
     let mut all: Vec<String> = Vec::new();
     for variable in pairs::environment(flags.list("env-file"), flags.list("env"))? {
@@ -217,14 +217,14 @@ fn environment(flags: &Flags) -> Outcome<Vec<String>> {
     Ok(all)
 }
 
-/// `name:ip` as a line of /etc/hosts.
+/// Converts `name:ip` to a line of /etc/hosts.
 pub(super) fn swarm_host(word: &str) -> Result<String, String> {
     let host = resources::extra_host(word)?;
     let (name, address) = host.split_once(':').unwrap_or((&host, ""));
     Ok(format!("{address} {name}"))
 }
 
-/// Capabilities to give and take; what is given is not taken.
+/// Returns the capabilities to add and to drop. One that is in both lists is added.
 fn capabilities(flags: &Flags) -> (Vec<String>, Vec<String>) {
     let read = |name: &str| {
         let mut all: Vec<String> = flags

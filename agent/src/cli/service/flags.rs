@@ -1,6 +1,6 @@
 //! The flag tables of `service create` and `service update`.
 
-/// What both take, with the same meaning.
+/// Flags shared by both commands.
 pub(super) const SHARED: &str = "\
 # Service
 d detach bool Do not wait for the service to settle

@@ -1,5 +1,5 @@
-//! Devices and privileges of services. Docker's API has no fields for them, so
-//! they are labels, which every client can set.
+//! Devices and privileged mode for services. Docker's API has no fields for them, so they are
+//! stored as labels, which any client can set.
 
 use super::super::convert::resources;
 use super::super::exit::Outcome;
@@ -7,7 +7,7 @@ use super::super::flags::Flags;
 use super::super::json::Value;
 use skep_control::model::{DEVICES_LABEL, DeviceMapping, PRIVILEGED_LABEL};
 
-/// Puts what the flags say into a service's labels.
+/// Applies the device and privilege flags to a service's labels.
 pub(super) fn label(flags: &Flags, labels: &mut Value) -> Outcome {
     if flags.changed("privileged") {
         match flags.bool("privileged") {
@@ -22,7 +22,7 @@ pub(super) fn label(flags: &Flags, labels: &mut Value) -> Outcome {
     }
     let before = labels.get(DEVICES_LABEL).map_or("", Value::str).to_owned();
     let mut devices: Vec<&str> = before.split(',').filter(|one| !one.is_empty()).collect();
-    // One that is added again is another way to the same place.
+    // An added device replaces an existing one with the same container path.
     let places: Vec<String> = added.iter().map(|one| place(one)).collect();
     devices.retain(|one| {
         let place = place(one);
@@ -39,7 +39,7 @@ pub(super) fn label(flags: &Flags, labels: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// The path in the container, by which a device is replaced and removed.
+/// Returns a device's container path, which identifies it for replacement and removal.
 fn place(device: &str) -> String {
     DeviceMapping::parse(device).map_or_else(|_| device.to_owned(), |of| of.path_in_container)
 }

@@ -37,7 +37,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     print(inv, &services)
 }
 
-/// Services, with their counts, as the flags of this command want them.
+/// Prints services and their task counts according to the format flags.
 pub(in crate::cli) fn print(inv: &Invocation, services: &Value) -> Outcome {
     let flags = &inv.flags;
     let mut rows: Vec<Value> = services.elements().iter().map(row).collect();
@@ -94,7 +94,7 @@ fn replicas(service: &Value) -> String {
     }
 }
 
-/// Ports of the routing mesh, runs of neighbours as ranges.
+/// Formats the ingress ports, merging consecutive ports into ranges.
 fn ports(ports: &[Value]) -> String {
     let mut ports: Vec<((&str, &str), i64, i64)> = ports
         .iter()

@@ -1,9 +1,8 @@
-//! The lists of a service, as the `-add` and `-rm` of `service update` change
-//! them.
+//! Applies the `-add` and `-rm` flags of `service update` to a service's lists.
 //!
-//! Whether something that is added and taken away at once is there afterwards
-//! differs from list to list, and so does whether one comes twice: all is as
-//! Docker's client has it, so that nobody's next update finds a difference.
+//! The lists differ in whether duplicates are kept, and in whether an item that is both added and
+//! removed remains. Each follows Docker's client, so that a later update from either client finds
+//! no spurious change.
 
 use super::super::command::Invocation;
 use super::super::convert::{self, pairs, resources};
@@ -13,11 +12,11 @@ use super::super::json::Value;
 use super::create::{network, swarm_host};
 use super::spec::{any, file_references, network_id};
 
-/// Capabilities in place of which there are none.
+/// The special capability name that clears a list.
 const NO_CAPABILITIES: &str = "RESET";
 const ALL_CAPABILITIES: &str = "ALL";
 
-/// Changes all lists of a specification.
+/// Applies the flags to all lists of a spec.
 pub(super) fn change(inv: &Invocation, spec: &mut Value) -> Outcome {
     let flags = &inv.flags;
     change_map(flags, "label", spec.at_mut("Labels"));
@@ -42,7 +41,7 @@ pub(super) fn change(inv: &Invocation, spec: &mut Value) -> Outcome {
     ports(flags, spec)
 }
 
-/// `FLAG-add` or `FLAG-rm` was given.
+/// Returns true if `FLAG-add` or `FLAG-rm` was given.
 fn has(flags: &Flags, flag: &str) -> bool {
     any(flags, &[&format!("{flag}-add"), &format!("{flag}-rm")])
 }
@@ -55,7 +54,7 @@ fn removed<'a>(flags: &'a Flags, flag: &str) -> &'a [String] {
     flags.list(&format!("{flag}-rm"))
 }
 
-/// What is added of those that are JSON.
+/// Parses the values of `FLAG-add` into JSON objects.
 fn documents(
     flags: &Flags,
     flag: &str,
@@ -65,7 +64,7 @@ fn documents(
     words.map(|word| read(word).map(Value::from)).collect()
 }
 
-/// An empty list is none.
+/// Edits a list. An empty result becomes null.
 fn edit(list: &mut Value, change: impl FnOnce(&mut Vec<Value>)) {
     let mut items = list.elements().to_vec();
     change(&mut items);
@@ -75,7 +74,7 @@ fn edit(list: &mut Value, change: impl FnOnce(&mut Vec<Value>)) {
     };
 }
 
-/// Puts each in the place of the one with its key, or at the end.
+/// Each added item replaces the item with the same key, or is appended.
 fn put(items: &mut Vec<Value>, added: Vec<Value>, key: impl Fn(&Value) -> String) {
     for item in added {
         match items.iter_mut().find(|old| key(old) == key(&item)) {
@@ -107,7 +106,7 @@ fn environment(flags: &Flags, container: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// Groups and the resolver's settings.
+/// Updates the groups and the DNS settings.
 fn texts(flags: &Flags, container: &mut Value) {
     if has(flags, "group") {
         change_texts(flags, "group", container.at_mut("Groups"), false);
@@ -125,7 +124,7 @@ fn texts(flags: &Flags, container: &mut Value) {
     }
 }
 
-/// What is added and taken away is away; sorted.
+/// Updates and sorts a list of strings. Removal wins over addition. `is_set` drops duplicates.
 fn change_texts(flags: &Flags, flag: &str, list: &mut Value, is_set: bool) {
     edit(list, |items| {
         items.extend(
@@ -176,8 +175,8 @@ fn ulimits(flags: &Flags, container: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// Lines of /etc/hosts: an address and its names, of which `NAME` or `NAME:IP`
-/// takes away one.
+/// Updates the /etc/hosts lines, each an address and its names. `--host-rm NAME` or `NAME:IP`
+/// removes one name from a line.
 fn hosts(flags: &Flags, container: &mut Value) -> Outcome {
     if !has(flags, "host") {
         return Ok(());
@@ -210,7 +209,7 @@ fn hosts(flags: &Flags, container: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// Secrets and configs.
+/// Updates the secrets and configs.
 fn files(inv: &Invocation, container: &mut Value) -> Outcome {
     let flags = &inv.flags;
     for (kind, field, title) in [
@@ -232,8 +231,8 @@ fn files(inv: &Invocation, container: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// A config that is the credential specification is among the others for as long
-/// as it is, without a file.
+/// Keeps the config that serves as the credential spec in `Configs`, as a `Runtime` entry without a
+/// file. Removes that entry when it is no longer used.
 pub(super) fn credentials(inv: &Invocation, container: &mut Value) -> Outcome {
     const SPEC: &str = "Privileges.CredentialSpec";
     let config = container.at(SPEC).text("Config").to_owned();
@@ -247,7 +246,7 @@ pub(super) fn credentials(inv: &Invocation, container: &mut Value) -> Outcome {
             items.retain(|of| of.at("Runtime").is_null() || is_used(of));
         });
     }
-    // It was named just now: what is kept is its id.
+    // If this command set the credential spec, resolve the config's name to its ID.
     if config.is_empty() || !inv.flags.changed("credential-spec") {
         return Ok(());
     }
@@ -265,8 +264,8 @@ pub(super) fn credentials(inv: &Invocation, container: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// Who is given what was taken, or loses what was given, is first only left with
-/// neither. What is given and taken at once is given.
+/// Updates the capabilities. Adding a dropped capability, or dropping an added one, only removes it
+/// from the other list. One that is both added and dropped is added.
 fn capabilities(flags: &Flags, container: &mut Value) {
     if !any(flags, &["cap-add", "cap-drop"]) {
         return;
@@ -383,7 +382,7 @@ fn networks(inv: &Invocation, spec: &mut Value) -> Outcome {
     for name in removed(flags, "network") {
         gone.push(network_id(inv, name)?);
     }
-    // Where older daemons kept them.
+    // Older daemons kept the networks at the top level of the spec.
     let before = match spec.list("TaskTemplate.Networks") {
         [] => spec.list("Networks").to_vec(),
         networks => networks.to_vec(),
@@ -409,7 +408,8 @@ fn networks(inv: &Invocation, spec: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// What was there is not added again, also when it is taken away at once.
+/// Updates the published ports. An existing port is not added again, even if the same command
+/// removes it.
 fn ports(flags: &Flags, spec: &mut Value) -> Outcome {
     if !has(flags, "publish") {
         return Ok(());
@@ -429,7 +429,7 @@ fn ports(flags: &Flags, spec: &mut Value) -> Outcome {
         read(removed(flags, "publish"))?,
         read(added(flags, "publish"))?,
     );
-    // Of one target there may be a port of each protocol and mode.
+    // A target port can be published once per protocol and mode.
     let inside = |port: &Value| {
         let or = |field: &str, default: &str| match port.text(field) {
             "" => default.to_owned(),

@@ -1,4 +1,4 @@
-//! `service logs`: lines of many tasks, each with where it came from.
+//! `service logs`: prints the lines of many tasks, each prefixed with its task and node.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -25,7 +25,7 @@ f follow bool Go on as more is written
 n tail string Show that many lines from the end
 t timestamps bool Show when each line was written";
 
-/// Longest line of a log that is labelled; what is longer comes in pieces.
+/// Maximum length of a labelled log line. Longer lines arrive in fragments.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 pub(super) fn run(inv: &Invocation) -> Outcome {
@@ -66,7 +66,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     if tty && !raw {
         return Err(Exit::failure("tty service logs only supported with --raw"));
     }
-    // The details say which task a line is of.
+    // The details identify each line's task.
     let query = logs_query(inv, flags.bool("details") || !raw)?;
     let mut response = inv
         .client
@@ -84,7 +84,7 @@ fn digits(n: i64) -> usize {
     n.to_string().len()
 }
 
-/// Copies lines with their task's name in front.
+/// Copies log lines, prefixing each with its task's name.
 fn label(
     inv: &Invocation,
     response: &mut Response,
@@ -130,7 +130,7 @@ struct Labels<'i> {
 }
 
 impl Labels<'_> {
-    /// `[TIME ]DETAILS TEXT` as `[TIME ]NAME    | [DETAILS ]TEXT`.
+    /// Rewrites `[TIME ]DETAILS TEXT` as `[TIME ]NAME    | [DETAILS ]TEXT`.
     fn line(&mut self, line: &[u8]) -> Outcome<Vec<u8>> {
         let timestamps = self.inv.flags.bool("timestamps");
         let mut parts = line.splitn(if timestamps { 3 } else { 2 }, |b| *b == b' ');
@@ -199,7 +199,7 @@ impl Labels<'_> {
     }
 }
 
-/// `k=v,k=v`, each percent-encoded.
+/// Parses `k=v,k=v` with percent-encoded keys and values.
 fn parse_details(text: &str) -> BTreeMap<String, String> {
     text.split(',')
         .filter_map(|pair| pair.split_once('='))

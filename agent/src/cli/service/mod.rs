@@ -1,8 +1,8 @@
-//! `service …`: the commands, and what several of them share.
+//! The `service` commands and their shared code.
 //!
-//! `create` and `update` turn flags into a specification: `flags` lists them,
-//! `spec` sets what is one value, `lists` what is many, `hardware` what Docker's
-//! API has no field for. Then `progress` waits until the service has settled.
+//! `create` and `update` convert flags to a spec: `flags` defines them, `spec` sets the scalar
+//! fields, `lists` the list fields, and `hardware` the settings that Docker's API has no field for.
+//! `progress` then waits for the service to converge.
 
 mod create;
 mod flags;
@@ -143,8 +143,8 @@ fn ps(inv: &Invocation) -> Outcome {
     Exit::all(missing)
 }
 
-/// The filter for the services named, by id, name or the beginning of an id;
-/// a line for each that is none, and what is to be said of the others.
+/// Builds the task filter for services given by ID, name or ID prefix. Also returns an error line
+/// for each unknown service and the status notes of the others.
 fn tasks_filter(inv: &Invocation) -> Outcome<(Filters, Vec<String>, Vec<String>)> {
     let named = |key: &str| -> Outcome<Value> {
         let mut filters = Filters::default();
@@ -198,9 +198,8 @@ fn tasks_filter(inv: &Invocation) -> Outcome<(Filters, Vec<String>, Vec<String>)
     Ok((filters, missing, notes))
 }
 
-/// What the tasks of a service do not show: where an update is that did not end
-/// as it was meant to, and why there are as many as there are, if the service
-/// scales by itself.
+/// Returns notes that the task list does not show: the status of an update that has not completed
+/// normally, and the reason for the last autoscaling step.
 fn notes_of(service: &Value) -> Vec<String> {
     let name = service.text("Spec.Name");
     let message = service.text("UpdateStatus.Message");
@@ -221,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn updates_under_way_and_scaling_are_told_beside_the_tasks() {
+    fn notes_report_unfinished_updates_and_autoscaling() {
         let notes = |state: &str, message: &str| {
             let mut service = Value::Null;
             service.at_mut("Spec").set("Name", "web");

@@ -1,4 +1,4 @@
-//! `service inspect`, plain and for people.
+//! `service inspect`, as JSON or with `--pretty`.
 
 use super::super::command::Invocation;
 use super::super::exit::{self, Exit, Outcome};
@@ -21,7 +21,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
             "--format is incompatible with human friendly format",
         ));
     }
-    // All or nothing, as a name that is none may stand among them.
+    // Print only at the end, so that an unknown name produces no partial output.
     let mut page = String::new();
     for name in &inv.operands {
         let service = find(inv, name, |url| inv.client.get(url))?;
@@ -40,7 +40,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     exit::print(&page)
 }
 
-/// A service with the daemon's defaults filled in.
+/// Fetches a service with the daemon's defaults filled in.
 fn find<T>(_inv: &Invocation, name: &str, get: impl Fn(&str) -> Answer<T>) -> Answer<T> {
     get(&path(name, "?insertDefaults=true")).map_err(|fault| match fault.is_not_found() {
         true => Fault {
@@ -56,7 +56,7 @@ fn ago(moment: &str) -> String {
     format!("{} ago", units::human_duration(seconds))
 }
 
-/// The page being written.
+/// The `--pretty` output being built.
 struct Page(String);
 
 impl Page {
@@ -64,7 +64,7 @@ impl Page {
         self.0 += &format!("{label}{value}\n");
     }
 
-    /// Left out when there is nothing to say.
+    /// Adds a line unless the value is empty.
     fn some(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.line(label, value);
@@ -122,7 +122,7 @@ fn text(service: &Value, networks: &[String]) -> String {
     page.line("Endpoint Mode:\t", mode);
     ports(&mut page, service.list("Endpoint.Ports"));
     health(&mut page, spec.at("TaskTemplate.ContainerSpec.Healthcheck"));
-    // A row of a listing ends with a line of its own.
+    // Each row of a listing ends with an extra newline.
     page.0.push('\n');
     page.0
 }
@@ -316,7 +316,7 @@ fn ports(page: &mut Page, ports: &[Value]) {
         page.line("  TargetPort = ", port.int("TargetPort"));
         page.line("  PublishMode = ", port.text("PublishMode"));
     }
-    // Docker's page has a blank after the last port.
+    // Docker's output has a trailing space after the last port.
     page.0.pop();
     page.0 += " \n";
 }
