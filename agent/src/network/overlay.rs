@@ -1,9 +1,10 @@
-//! What an overlay between nodes is on this one. Pure.
+//! This node's view of the overlay networks. No I/O.
 //!
-//! Owns the reading of routes as tunnels: which container or node is behind
-//! which other node, and whether frames for it go through VXLAN or in
-//! datagrams between nodes. Invariant: it can be written down and read again,
-//! so that an agent that restarts changes nothing until it is told anew.
+//! Derives from the cluster's routes which node hosts each remote endpoint, and whether its frames
+//! use VXLAN or QUIC datagrams.
+//!
+//! Invariant: the state is serializable, so a restarted agent changes nothing until it receives new
+//! routes.
 
 use super::behind::Behind;
 use super::entries::Entry;
@@ -17,44 +18,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// UDP port of tunnels where nobody chose another: IANA's.
+/// The default UDP port for VXLAN, assigned by IANA.
 pub(super) const PORT: u16 = 4789;
-/// What a wire carries where nothing better is known.
+/// The link MTU assumed when none is known.
 const MTU_USUAL: u32 = 1500;
-/// Bytes around a frame: Ethernet, IP, UDP and VXLAN headers. All nodes count
-/// IPv6's as soon as one has it, or its containers would drop what others send.
+/// The VXLAN overhead in bytes: Ethernet, IP, UDP and VXLAN headers. If any node uses IPv6, all
+/// nodes assume the IPv6 overhead. Otherwise that node's containers would drop the others' packets.
 const AROUND_IN_V4: u32 = 50;
 const AROUND_IN_V6: u32 = 70;
-/// The same for a frame in a datagram: Ethernet's header and ours (18), QUIC's
-/// as its library counts them (36), UDP's and IPv6's (48), on every node. IPv4
-/// leaves 20 more, by which the search for the path's MTU may miss it.
+/// The overhead in bytes of a frame in a QUIC datagram, on every node: the Ethernet and skep
+/// headers (18), QUIC as `quinn` counts it (36), and UDP with IPv6 (48). IPv4 leaves 20 spare
+/// bytes, a margin for imprecise path MTU discovery.
 const AROUND_IN_QUIC: u32 = 102;
-/// No larger datagrams are looked for: what Ethernet carries.
+/// The largest overlay MTU over QUIC. Path MTU discovery does not probe beyond Ethernet's MTU.
 const MTU_IN_QUIC: u32 = MTU_USUAL - AROUND_IN_QUIC;
-/// Smallest MTU that IPv6 allows. A link that carries less is not believed: QUIC
-/// between nodes needs about as much, and all overlays go by what one node says.
+/// The minimum MTU of IPv6. A smaller reported link MTU is raised to this, because QUIC between
+/// nodes needs about as much, and one node's report affects all overlays.
 pub(super) const MTU_MIN: u32 = 1280;
-/// By so many bytes QUIC's search may miss what a path carries.
+/// The number of bytes by which QUIC's path MTU discovery may underestimate.
 const MISSED_BY_SEARCH: u32 = 4;
 
-/// What this node is to the others.
+/// This node's identity and tunnel port on the underlay network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Underlay {
     pub(crate) node: NodeId,
-    /// UDP port of tunnels, every node's.
+    /// The VXLAN UDP port, which is the same on every node.
     pub(crate) port: u16,
 }
 
-/// This node as the others reach it.
+/// This node's tunnel endpoint and overlay addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Here {
-    /// Where tunnels end here.
+    /// The local tunnel endpoint address.
     pub(super) data_path: IpAddr,
     /// The node's own addresses on cluster networks.
     pub(super) addresses: Vec<Address>,
 }
 
-/// Somebody on a network who is behind another node.
+/// An overlay endpoint on another node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Far {
     pub(super) ip: IpAddr,
@@ -62,39 +63,37 @@ pub(super) struct Far {
     pub(super) node: NodeId,
 }
 
-/// Another node, as frames for it get there.
+/// Another node's tunnel endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct End {
-    /// Where its tunnels end.
+    /// The node's data path address.
     data_path: IpAddr,
-    /// Of the connections between nodes.
+    /// The node's QUIC port.
     port: u16,
     lacks_vxlan: bool,
-    /// MTU of its link, or what a narrower path from there carries; `None`: not
-    /// known.
+    /// The node's link MTU, or a smaller path MTU that it discovered. `None` if unknown.
     link_mtu: Option<u32>,
 }
 
-/// Where tunnels lead, from here.
+/// The tunnel endpoints of all nodes, and the remote endpoints of each network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Tunnels {
-    /// `None`: not known yet, or in no cluster.
+    /// `None` if not known yet, or if the node is not in a cluster.
     pub(super) here: Option<Here>,
-    /// 0: not known.
+    /// The VXLAN port, or 0 if unknown.
     pub(super) port: u16,
     ends: BTreeMap<NodeId, End>,
-    /// By id of the network.
+    /// The remote endpoints by network ID.
     far: BTreeMap<String, BTreeSet<Far>>,
 }
 
-/// How much of a network goes in datagrams.
+/// Which part of a network's traffic uses QUIC datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Carried {
-    /// All: it is encrypted, or there is no VXLAN here.
+    /// All traffic, because the network is encrypted or this node has no VXLAN.
     All,
-    /// What no tunnel leads to: nodes without VXLAN, and those whose address is
-    /// of the other family.
+    /// Only traffic to nodes that have no VXLAN or whose address is of the other IP family.
     Rest,
 }
 
@@ -127,7 +126,7 @@ impl Tunnels {
             }
         }
         for endpoint in &routes.endpoints {
-            // Else it is here, or its node is gone.
+            // Skip endpoints on this node or on a node that is gone.
             if tunnels.ends.contains_key(&endpoint.node) {
                 tunnels.add(&endpoint.address, endpoint.mac, &endpoint.node);
             }
@@ -141,15 +140,15 @@ impl Tunnels {
         of_network.insert(Far { ip, mac, node });
     }
 
-    /// Everybody on a network who is behind another node, with that node and
-    /// whether frames go there in datagrams.
+    /// Returns each remote endpoint of a network, with its node and whether it is reached over
+    /// QUIC.
     fn beyond(&self, network: &str, carried: Carried) -> impl Iterator<Item = (&Far, &End, bool)> {
         let is_v4 = |at: IpAddr| at.is_ipv4();
         let here = self.here.as_ref().map(|here| is_v4(here.data_path));
         let far = self.far.get(network).into_iter().flatten();
         far.filter_map(move |far| {
             let end = self.ends.get(&far.node)?;
-            // A tunnel has one family.
+            // Both ends of a VXLAN tunnel must use the same IP family.
             let has_tunnel = !end.lacks_vxlan && is_v4(end.data_path) == here?;
             Some((far, end, carried == Carried::All || !has_tunnel))
         })
@@ -186,13 +185,13 @@ impl Tunnels {
         entries.collect()
     }
 
-    /// Whether anybody is reached in datagrams.
+    /// Returns whether any endpoint of the network is reached over QUIC.
     pub(super) fn has_carried(&self, network: &str, carried: Carried) -> bool {
         let mut beyond = self.beyond(network, carried);
         beyond.any(|(_, _, is_carried)| is_carried)
     }
 
-    /// The entries of the device for frames that go in datagrams.
+    /// Returns the bridge FDB entries for the network's TAP device.
     pub(super) fn carried(&self, network: &str, carried: Carried) -> BTreeSet<Entry> {
         let beyond = self.beyond(network, carried);
         let carried = beyond.filter(|(_, _, is_carried)| *is_carried);
@@ -201,7 +200,7 @@ impl Tunnels {
             .collect()
     }
 
-    /// Who is behind which node, for those frames.
+    /// Returns the network's forwarding table for the QUIC datapath.
     pub(super) fn behind(&self, network: &str, carried: Carried) -> Behind {
         let contacts = self.ends.iter().map(|(node, end)| {
             let (node, addr) = (node.clone(), SocketAddr::new(end.data_path, end.port));
@@ -217,35 +216,35 @@ impl Tunnels {
         behind
     }
 
-    /// MTU of the link at which tunnels end here; `None` where the address is
-    /// not this machine's.
+    /// Returns the MTU of the link with the data path address, or `None` if that address is not
+    /// local.
     pub(super) fn own_link(&self, found: &Found) -> Option<u32> {
         mtu_of(found, self.here.as_ref()?.data_path)
     }
 
-    /// What the narrowest path to another node's tunnels carries. `paths`: those
-    /// that are known to be narrow, by where they lead.
+    /// Returns the smallest path MTU to another node's tunnel endpoint. `paths` holds the known
+    /// reduced path MTUs by destination.
     pub(super) fn path(&self, paths: &BTreeMap<IpAddr, u32>) -> Option<u32> {
         let ends = self.ends.values();
         ends.filter_map(|end| paths.get(&end.data_path).copied())
             .min()
     }
 
-    /// The smallest MTU of the links of all nodes, as far as they are known.
+    /// Returns the smallest known link MTU of all nodes.
     pub(super) fn narrowest(&self, own_link: Option<u32>) -> Option<u32> {
         let others = self.ends.values().filter_map(|end| end.link_mtu);
         others.chain(own_link).min()
     }
 
-    /// Whether the tunnels of all nodes end at IPv4 addresses.
+    /// Returns whether all nodes have IPv4 tunnel endpoints.
     pub(super) fn is_v4(&self) -> bool {
         let here = self.here.iter().map(|here| here.data_path);
         let others = self.ends.values().map(|end| end.data_path);
         others.chain(here).all(|at| at.is_ipv4())
     }
 
-    /// Where tunnels start; `None` where the address is not this machine's (a
-    /// router forwards it): wherever the way out starts.
+    /// Returns the source address for tunnels. Returns `None` if the data path address is not local
+    /// because a router forwards it. The kernel then picks the source by route.
     pub(super) fn local(&self, found: &Found) -> Option<IpAddr> {
         let data_path = self.here.as_ref()?.data_path;
         let mut addresses = found.addresses.iter();
@@ -254,22 +253,21 @@ impl Tunnels {
     }
 }
 
-/// The largest packet that leaves this node and arrives at every other one,
-/// where that is its link's MTU and what the narrowest path carries.
+/// Returns the largest packet size that reaches every other node, given this node's link MTU and
+/// the smallest path MTU.
 pub(super) fn way_out(link: Option<u32>, path: Option<u32>) -> Option<u32> {
     let is_narrower = |path: &u32| path + MISSED_BY_SEARCH < link.unwrap_or(MTU_USUAL);
     path.filter(is_narrower).or(link)
 }
 
-/// What of a container's packet fits through the tunnels, bytes, where that is
-/// the smallest link. `is_v4`: all tunnels are of IPv4.
+/// Returns the container MTU over VXLAN, given the smallest link MTU. `is_v4` means that all
+/// tunnels use IPv4.
 pub(super) fn mtu_tunnelled(link: Option<u32>, is_v4: bool) -> u32 {
     let around = if is_v4 { AROUND_IN_V4 } else { AROUND_IN_V6 };
     believed(link) - around
 }
 
-/// What of a container's packet fits into one datagram, where that is the
-/// smallest link.
+/// Returns the container MTU that fits into one QUIC datagram, given the smallest link MTU.
 pub(super) fn mtu_carried(link: Option<u32>) -> u32 {
     (believed(link) - AROUND_IN_QUIC).min(MTU_IN_QUIC)
 }
@@ -278,7 +276,7 @@ fn believed(link: Option<u32>) -> u32 {
     link.unwrap_or(MTU_USUAL).max(MTU_MIN)
 }
 
-/// Of the link that has an address.
+/// Returns the MTU of the link that has this address.
 fn mtu_of(found: &Found, address: IpAddr) -> Option<u32> {
     let mut addresses = found.addresses.iter();
     let (index, _) = addresses.find(|(_, own)| own.address == address)?;
@@ -334,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn tunnels_lead_to_who_is_behind_other_nodes() {
+    fn tunnel_entries_cover_only_endpoints_on_other_nodes() {
         let underlay = Underlay {
             node: "one".into(),
             port: 4789,
@@ -351,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mtu_is_what_the_path_leaves() {
+    fn overlay_mtu_is_the_smallest_link_mtu_minus_overhead() {
         let underlay = Underlay {
             node: "one".into(),
             port: 4789,
@@ -391,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_path_to_somebodys_tunnels_counts() {
+    fn smaller_path_mtu_to_a_tunnel_endpoint_applies() {
         let underlay = Underlay {
             node: "one".into(),
             port: 4789,
@@ -407,7 +405,7 @@ mod tests {
             (Some(1500), None, Some(1500)),
             (Some(1500), Some(1488), Some(1488)),
             (None, Some(1488), Some(1488)),
-            // The link is all that makes the path narrow.
+            // The path MTU only reflects the local link's MTU.
             (Some(1400), Some(1396), Some(1400)),
             (Some(1400), Some(1420), Some(1400)),
         ] {
@@ -416,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn all_nodes_count_the_larger_headers_if_one_has_them() {
+    fn all_nodes_assume_ipv6_overhead_if_one_uses_ipv6() {
         let (v4, v6) = ("192.0.2.1", "2001:db8::1");
         for (ends, wanted) in [
             ([v4, v4, v4], 1450),

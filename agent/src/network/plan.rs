@@ -1,45 +1,46 @@
-//! Wanted bridges, tunnels and endpoints against what the kernel has. Pure.
+//! Computes the operations that turn the kernel's links into the desired bridges, tunnels and
+//! endpoints. No I/O.
 //!
-//! Invariant: planning what was just applied yields nothing.
+//! Invariant: planning again after applying a plan yields no operations.
 
 use super::links::{Found, Link, MARK, Operation, Vxlan};
 use super::nft::Prefix;
 use super::plug::Plug;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A bridge that is to be there.
+/// A desired bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct WantedBridge {
     pub(super) name: String,
     pub(super) network: String,
-    /// The gateway's addresses, with the subnet's length.
+    /// The gateway addresses, each with its subnet's prefix length.
     pub(super) addresses: Vec<Prefix>,
     pub(super) mac: [u8; 6],
-    /// 0: the kernel's.
+    /// 0 uses the kernel's default.
     pub(super) mtu: u32,
 }
 
-/// An endpoint that is to be there.
+/// A desired bridge port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct WantedPort {
-    /// The outer end of its veth.
+    /// The link's name. For a container, this is the host end of its veth.
     pub(super) name: String,
     pub(super) bridge: String,
     pub(super) plug: Plug,
-    /// 0: the kernel's.
+    /// 0 uses the kernel's default.
     pub(super) mtu: u32,
 }
 
-/// A tunnel device that is to be there, as a port of its network's bridge.
+/// A desired tunnel device, attached to its network's bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct WantedTunnel {
     pub(super) network: String,
-    /// `None`: a TAP device, whose frames go in datagrams.
+    /// `None` means a TAP device, whose frames are sent in QUIC datagrams.
     pub(super) vxlan: Option<Vxlan>,
     pub(super) port: WantedPort,
 }
 
-/// All that is to be there.
+/// The desired links of the host namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) bridges: Vec<WantedBridge>,
@@ -50,10 +51,10 @@ pub(super) struct Wanted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) operations: Vec<Operation>,
-    /// What each tunnel takes, by its name: one that cannot be made must not
-    /// keep the others from what they need.
+    /// The operations for each tunnel, by device name. They are separate so that one failing tunnel
+    /// does not block the others.
     pub(super) tunnels: BTreeMap<String, Vec<Operation>>,
-    /// Ports whose veth is gone, and must be made anew.
+    /// Ports whose veth does not exist and must be created.
     pub(super) missing: BTreeSet<String>,
 }
 
@@ -67,7 +68,7 @@ pub(super) fn veth_alias(network: &str, container: &str) -> String {
     format!("{MARK} {network} {container}")
 }
 
-/// What must change in the node's namespace.
+/// Returns the changes needed in the host namespace.
 pub(super) fn plan(wanted: &Wanted, found: &Found) -> Plan {
     let mut plan = Plan::default();
     remove_strangers(wanted, found, &mut plan.operations);
@@ -89,7 +90,7 @@ pub(super) fn plan(wanted: &Wanted, found: &Found) -> Plan {
     plan
 }
 
-/// Routes to the bridges' subnets, of which `routes` has none.
+/// Returns operations that restore the routes to bridge subnets that are missing from `routes`.
 pub(super) fn lost_routes(bridges: &[WantedBridge], routes: &[Prefix]) -> Vec<Operation> {
     let mut operations = Vec::new();
     for bridge in bridges {
@@ -103,7 +104,7 @@ pub(super) fn lost_routes(bridges: &[WantedBridge], routes: &[Prefix]) -> Vec<Op
     operations
 }
 
-/// A port that is there already.
+/// Plans the changes to an existing port.
 fn plan_port(port: &WantedPort, found: &Found, operations: &mut Vec<Operation>) {
     let Some(link) = found.link(&port.name) else {
         return;
@@ -161,7 +162,7 @@ fn plan_tunnel(tunnel: &WantedTunnel, found: &Found) -> Vec<Operation> {
     operations
 }
 
-/// Links that carry our mark and that nobody wants.
+/// Plans the removal of links that have skep's mark but are not desired.
 fn remove_strangers(wanted: &Wanted, found: &Found, operations: &mut Vec<Operation>) {
     let bridges = wanted.bridges.iter().map(|bridge| bridge.name.as_str());
     let tunnels = wanted.tunnels.iter().map(|tunnel| &tunnel.port);
@@ -200,8 +201,7 @@ fn plan_bridge(bridge: &WantedBridge, found: &Found, operations: &mut Vec<Operat
         .filter(|(index, _)| *index == link.index)
         .map(|(_, address)| *address)
         .collect();
-    // A bridge of the operator's that a network was told to use keeps what
-    // it has.
+    // An operator's bridge that a network is configured to use keeps its addresses.
     let is_ours = link.owner().is_some();
     let surplus = has
         .iter()
@@ -230,7 +230,7 @@ fn plan_bridge(bridge: &WantedBridge, found: &Found, operations: &mut Vec<Operat
     }
 }
 
-/// The kernel gives those by itself.
+/// Returns whether this is an IPv6 link-local address, which the kernel assigns itself.
 fn is_link_local(prefix: &Prefix) -> bool {
     match prefix.address {
         std::net::IpAddr::V4(_) => false,
@@ -279,7 +279,7 @@ mod tests {
         }
     }
 
-    /// The kernel's side of an operation, as far as a plan can see it.
+    /// Simulates an operation's effect on the kernel state that the planner sees.
     fn apply(found: &mut Found, operation: &Operation) {
         let index = |found: &Found, name: &str| found.link(name).map(|link| link.index);
         let next = |found: &Found| found.links.iter().map(|l| l.index).max().unwrap_or(0) + 1;
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn an_applied_plan_plans_to_nothing() {
+    fn replanning_after_apply_yields_no_operations() {
         let wanted = Wanted {
             bridges: vec![
                 bridge("skep0", "172.17.0.1/16"),
@@ -419,7 +419,7 @@ mod tests {
         assert!(found.link("docker0").is_some(), "another's bridge stays");
         assert!(found.link("br-old").is_none());
         assert_eq!(plan(&wanted, &found), Plan::default());
-        // Somebody lets the tunnel learn.
+        // Simulate another program enabling learning on the tunnel port.
         let mut links = found.links.iter_mut();
         let tunnel = links.find(|link| link.name == "vx-1").unwrap();
         tunnel.plug = None;
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_without_its_veth_is_told() {
+    fn port_without_a_veth_is_reported_as_missing() {
         let found = Found::default();
         let wanted = Wanted {
             ports: vec![port("veth1", "br-1")],

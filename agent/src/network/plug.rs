@@ -1,30 +1,29 @@
-//! How a bridge treats its ports: containers, and the tunnels to other nodes.
+//! The bridge port flags for containers and for tunnels to other nodes.
 
 use rtnetlink::packet_route::link::InfoBridgePort;
 use std::mem::discriminant;
 
-/// What is plugged into a bridge.
+/// The kind of a bridge port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Plug {
-    /// A container; `is_isolated`: it reaches the bridge itself, and no other
-    /// port of it.
+    /// A container's veth. With `is_isolated`, it can reach the bridge itself but not the other
+    /// ports.
     Container { is_isolated: bool },
-    /// A tunnel device. Everybody behind it is known: nothing is learned, and
-    /// frames for the unknown do not go there.
+    /// A tunnel device. All its remote addresses are configured statically, so learning and
+    /// unknown-unicast flooding are off.
     Tunnel,
 }
 
 impl Plug {
-    /// All that makes the difference.
+    /// Returns the port flags that distinguish the kinds.
     pub(super) fn settings(self) -> Vec<InfoBridgePort> {
         let (is_container, is_isolated) = match self {
             Self::Container { is_isolated } => (true, is_isolated),
             Self::Tunnel => (false, false),
         };
         vec![
-            // Where bridged frames pass the packet filter (br_netfilter), a
-            // container that asks for its own published port gets it back
-            // through the port it came from.
+            // With br_netfilter, a container's traffic to its own published port must leave the
+            // bridge through the port on which it entered.
             InfoBridgePort::HairpinMode(is_container),
             InfoBridgePort::Isolated(is_isolated),
             InfoBridgePort::Learning(is_container),
@@ -32,8 +31,8 @@ impl Plug {
         ]
     }
 
-    /// What the kernel says of a port; `None`: it is like none of these. What an
-    /// older kernel does not say contradicts nothing.
+    /// Identifies the kind from the flags that the kernel reports, or returns `None` if none
+    /// matches. Flags that an older kernel omits are ignored.
     pub(super) fn of(port: &[InfoBridgePort]) -> Option<Self> {
         let contradicts = |wanted: &InfoBridgePort| {
             let mut port = port.iter();
@@ -54,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_known_by_its_settings() {
+    fn port_kind_is_identified_by_its_flags() {
         for is_isolated in [false, true] {
             let container = Plug::Container { is_isolated };
             assert_eq!(Plug::of(&container.settings()), Some(container));

@@ -1,9 +1,8 @@
-//! The edge to the kernel's rules of routing, and to the tables they lead to.
+//! The I/O layer for policy routing rules and their tables. Translates [`Step`]s to rtnetlink and
+//! makes no decisions.
 //!
-//! Owns the translation between [`Step`]s and route netlink; decides nothing.
-//! Invariant: a rule is ours when it has our priority and its table is
-//! numbered by its mark, and so is a table that such a rule could lead to;
-//! whatever else a namespace has is neither seen nor touched.
+//! Invariant: a rule is skep's if it has skep's priority and its table number equals its mark. A
+//! route is skep's if it has skep's protocol number. All other rules and routes are ignored.
 
 use super::netlink::{Attributes, Conversation, Message, attribute, flag, u32_at};
 use super::returns::{FoundWays, Key, Step, Way};
@@ -17,7 +16,7 @@ const NEW_RULE: u16 = 32;
 const DELETE_RULE: u16 = 33;
 const GET_RULE: u16 = 34;
 
-/// Bytes of the headers `rtmsg` and `fib_rule_hdr`, which are alike.
+/// The size of `rtmsg` and of `fib_rule_hdr`, which have the same layout.
 const HEADER: usize = 12;
 const ROUTE_LINK: u16 = 4;
 const ROUTE_GATEWAY: u16 = 5;
@@ -26,15 +25,15 @@ const RULE_PRIORITY: u16 = 6;
 const RULE_MARK: u16 = 10;
 const RULE_TABLE: u16 = 15;
 
-/// Before the kernel's own rules (32766 and 32767), behind what is local (0).
+/// After the rule for the local table (0) and before the main and default rules (32766 and 32767).
 const PRIORITY: u32 = 2377;
-/// Who made a route (`RTPROT`): a number that nobody has reserved.
+/// The `RTPROT` number that marks skep's routes. It is otherwise unassigned.
 const PROTOCOL: u8 = 77;
 
 const V4: u8 = libc::AF_INET as u8;
 const V6: u8 = libc::AF_INET6 as u8;
 
-/// Ways back of the network namespace in which it was opened.
+/// Manages the return routes of the network namespace in which it was opened.
 pub(super) struct Policy(Conversation);
 
 impl Policy {
@@ -56,7 +55,8 @@ impl Policy {
         Ok(found)
     }
 
-    /// A kernel without the family has nothing of it.
+    /// Dumps the rules or routes of one IP family. The result is empty if the kernel lacks that
+    /// family.
     fn dump(&mut self, kind: u16, family: u8) -> Result<Vec<Vec<u8>>> {
         let mut payload = vec![0; HEADER];
         payload[0] = family;
@@ -66,19 +66,19 @@ impl Policy {
             payload,
         };
         let answers = self.0.dump(&request)?.into_iter();
-        // Where a family is missing the kernel may give all others.
+        // For an unsupported family, the kernel may dump all other families.
         let of_family = answers.map(|(_, payload)| payload);
         Ok(of_family.filter(|p| p.first() == Some(&family)).collect())
     }
 
-    /// Carries them out in order over the link of that index.
+    /// Applies the steps in order. Routes use the link with index `link`.
     pub(super) fn apply(&mut self, steps: &[Step], link: u32) -> Result<()> {
         let messages: Vec<Message> = steps.iter().map(|step| message(*step, link)).collect();
         if messages.is_empty() {
             return Ok(());
         }
         let refusals = self.0.send(&messages)?;
-        // What is to go may have gone by itself.
+        // Ignore failed removals, since the entry may already be gone.
         let mut refusals = refusals.iter().filter(|refusal| {
             let step = steps.get(refusal.message);
             !matches!(step, Some(Step::RemoveRoute(_) | Step::RemoveRule(_)))
@@ -122,7 +122,7 @@ fn table(key: Key) -> Attributes {
     Attributes::default().bytes(ROUTE_TABLE, &key.mark.to_ne_bytes())
 }
 
-/// Protocol, scope and type of a route.
+/// Returns the protocol, scope and type fields of a route header.
 fn route_header(protocol: u8) -> [u8; 3] {
     const SCOPE_UNIVERSE: u8 = 0;
     const UNICAST: u8 = 1;
@@ -157,7 +157,7 @@ fn rule(key: Key) -> Vec<u8> {
     header(key, [0, 0, TO_TABLE], attributes)
 }
 
-/// `None`: it is not ours.
+/// Parses a rule. Returns `None` if it is not skep's.
 fn found_rule(payload: &[u8]) -> Option<Key> {
     let attributes = payload.get(HEADER..)?;
     let number = |kind| attribute(attributes, kind).and_then(|value| u32_at(value, 0));
@@ -167,7 +167,7 @@ fn found_rule(payload: &[u8]) -> Option<Key> {
     is_ours.then_some(Key { is_v4, mark })
 }
 
-/// `None`: it is not ours.
+/// Parses a route. Returns `None` if it is not skep's.
 fn found_route(payload: &[u8]) -> Option<(Key, (IpAddr, u32))> {
     let attributes = payload.get(HEADER..)?;
     let is_ours = payload.get(5) == Some(&PROTOCOL);
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_found_again_and_nothing_else() {
+    fn own_rules_and_routes_round_trip_and_others_are_ignored() {
         let way = Way {
             mark: 0x0200_000a,
             gateway: "10.0.0.2".parse().unwrap(),

@@ -1,10 +1,9 @@
-//! Ports of the node: who has which.
+//! Allocates host ports to containers and services.
 //!
-//! Invariant: a published port is held by a bound socket of ours for as long
-//! as it is published, so that neither a process of the host nor a second
-//! container can take it unnoticed. DNAT takes packets before they reach the
-//! socket. What it misses, IPv6 clients and UDP broadcasts, is relayed to a container
-//! (see [`super::relay`]).
+//! Invariant: the agent binds a socket to each published port for as long as it is published, so
+//! that neither a host process nor another container can take it unnoticed. DNAT redirects packets
+//! before they reach that socket. Traffic that DNAT misses, such as IPv6 clients and UDP
+//! broadcasts, is proxied to the container (see [`super::relay`]).
 
 use super::holder::{holder, is_only_on_loopback, is_own};
 use super::nft::Protocol;
@@ -22,25 +21,24 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Where ports come from that nobody asked for by number.
+/// The range for dynamically assigned host ports.
 pub(super) const EPHEMERAL: RangeInclusive<u16> = 32768..=60999;
 
-/// It is there where the kernel follows SCTP, whose ports it can change only
-/// then.
+/// This file exists if the kernel has SCTP connection tracking, which DNAT of SCTP ports requires.
 const TRACKS_SCTP: &str = "/proc/sys/net/netfilter/nf_conntrack_sctp_timeout_established";
 
-/// First word of an owner that is a service of the cluster. Its port is held
-/// on every node, also at an address that this one has not, or not yet.
+/// The prefix of an owner that is a swarm service. A service's port is bound on every node, even at
+/// an address that the node does not have, or not yet.
 pub(super) const SERVICE: &str = "service ";
 
-/// A port that a process of the host had is a service's when nobody had it for so
-/// long: else sshd would restart, and find its port gone.
+/// How long a port that a host process used must stay free before a service takes it. Otherwise a
+/// restarting sshd could lose its port.
 const FREE_FOR: Duration = Duration::from_secs(60);
 
-/// Why a port cannot be had, in Docker's words.
+/// The reason why a port cannot be allocated, displayed with Docker's error text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// It is bound by somebody who did not ask here.
+    /// The port is bound by a socket that this allocator does not manage.
     InUse(Protocol, SocketAddr),
     Other(String),
 }
@@ -51,9 +49,10 @@ struct Held {
     hold: Hold,
 }
 
-/// What keeps a port from others.
+/// How a port is reserved.
 enum Hold {
-    /// The kernel has no such sockets, or the agent is short of file descriptors.
+    /// No socket is bound: the kernel lacks the socket type, or the agent is short of file
+    /// descriptors.
     Nothing,
     /// A process of the host listens at a loopback address, such as 127.0.0.53:53. It
     /// keeps that address, and a service has all others.
@@ -66,10 +65,10 @@ enum Hold {
 
 pub(super) struct Ports {
     held: BTreeMap<(Protocol, u16), Vec<Held>>,
-    /// How many there are in `held`.
+    /// The total number of entries in `held`.
     count: usize,
-    /// Ports that services want and processes of the host have, or had lately:
-    /// when that was last seen.
+    /// Ports that a service wants but a host process uses or recently used, with the time when that
+    /// was last observed.
     had: BTreeMap<(Protocol, IpAddr, u16), Instant>,
     /// The next ephemeral port to try.
     next: u16,
@@ -87,8 +86,8 @@ impl Default for Ports {
 }
 
 impl Ports {
-    /// Takes the first free port of the range on all of `hosts` alike; `None`
-    /// is any port.
+    /// Allocates the first port in `range` that is free on all of `hosts`. `None` selects an
+    /// ephemeral port.
     pub(super) fn take(
         &mut self,
         owner: &str,
@@ -181,8 +180,9 @@ impl Ports {
         self.held.get(&(protocol, port)).into_iter().flatten()
     }
 
-    /// Ports may take half of the agent's file descriptors. Further ones are
-    /// published by DNAT alone: unreserved, and without the relay for IPv6.
+    /// Returns whether another socket may be bound. Ports may use half of the agent's file
+    /// descriptors. Further ports are published by DNAT alone, without a reservation or the IPv6
+    /// proxy.
     fn has_spare_files(&self) -> bool {
         let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2;
         if self.count as u64 == most {
@@ -193,8 +193,7 @@ impl Ports {
         (self.count as u64) < most
     }
 
-    /// Takes a port for a service, unless a process of the host has it, or may
-    /// come back for it.
+    /// Allocates a port for a service, unless a host process uses it or used it recently.
     pub(super) fn take_if_left(
         &mut self,
         owner: &str,
@@ -219,13 +218,13 @@ impl Ports {
         taken
     }
 
-    /// Whether the owner has this port on this very address.
+    /// Returns whether `owner` holds this port on exactly this address.
     pub(super) fn holds(&self, owner: &str, protocol: Protocol, host: IpAddr, port: u16) -> bool {
         let mut held = self.at(protocol, port);
         held.any(|held| held.owner == owner && held.host == host)
     }
 
-    /// What the owner has, wherever.
+    /// Returns the ports that `owner` holds on any address.
     pub(super) fn of(&self, owner: &str) -> BTreeSet<(u16, Protocol)> {
         let own = self
             .held
@@ -246,12 +245,12 @@ impl Ports {
         shared.map(|(port, _)| *port)
     }
 
-    /// Whether anybody has this port from here, wherever.
+    /// Returns whether this port is allocated to any owner on any address.
     pub(super) fn is_held(&self, protocol: Protocol, port: u16) -> bool {
         self.at(protocol, port).next().is_some()
     }
 
-    /// Where those are led whom the packet filter does not lead.
+    /// Sets the targets of the userspace proxies, which handle the traffic that DNAT misses.
     pub(super) fn lead(&self, published: &[Published]) {
         let targets = published
             .iter()
@@ -271,12 +270,12 @@ impl Ports {
         }
     }
 
-    /// Gives back all of the owner's ports that `keep` does not want.
+    /// Releases the owner's ports for which `keep` returns false.
     pub(super) fn release(&mut self, owner: &str, keep: impl Fn(Protocol, IpAddr, u16) -> bool) {
         self.retain(|of, (protocol, host, port)| of != owner || keep(protocol, host, port));
     }
 
-    /// Gives back the ports that `keep` does not want, which is given their owner.
+    /// Releases all ports for which `keep` returns false. `keep` receives the owner and the port.
     pub(super) fn retain(&mut self, keep: impl Fn(&str, (Protocol, IpAddr, u16)) -> bool) {
         self.held.retain(|(protocol, port), all| {
             all.retain(|held| keep(&held.owner, (*protocol, held.host, *port)));
@@ -298,7 +297,7 @@ impl fmt::Display for Refusal {
 }
 
 impl Refusal {
-    /// The same, behind the name of the process that has the port.
+    /// Returns the error text, prefixed with the name of the process that holds the port.
     pub(super) fn with_holder(&self) -> String {
         let holder = match self {
             Self::InUse(protocol, address) => holder(*protocol, *address),
@@ -334,7 +333,8 @@ fn bind(protocol: Protocol, host: IpAddr, port: u16, is_anywhere: bool) -> Resul
     }
 }
 
-/// A socket that has the port; `None`: nobody here can have such a port.
+/// Binds a socket to the port. Returns `None` if the kernel does not support that protocol or IP
+/// family.
 fn bound(
     protocol: Protocol,
     host: IpAddr,
@@ -361,7 +361,8 @@ fn bound(
         if host.is_ipv4() {
             sockopt::set_ip_freebind(&socket, is_anywhere)?;
             return match rustix::net::bind(&socket, &address) {
-                // A relay that was just dropped allows reuse until its task has ended.
+                // A relay that was just dropped keeps its socket, with `SO_REUSEADDR`, until its
+                // task ends.
                 Err(Errno::ADDRINUSE) if protocol == Protocol::Udp && is_own(protocol, port) => {
                     sockopt::set_socket_reuseaddr(&socket, true)?;
                     rustix::net::bind(&socket, &address)?;
@@ -372,8 +373,8 @@ fn bound(
         }
         sockopt::set_ipv6_v6only(&socket, true)?;
         sockopt::set_ipv6_freebind(&socket, is_anywhere)?;
-        // Beside what is left of connections that were carried before; nobody
-        // else gets in, for TCP is listened to at once, and UDP takes it back.
+        // Set `SO_REUSEADDR` to bind despite leftovers of earlier proxied connections. No other
+        // socket can use this to bind: TCP listens immediately, and UDP clears the option again.
         sockopt::set_socket_reuseaddr(&socket, true)?;
         rustix::net::bind(&socket, &address)?;
         sockopt::set_socket_reuseaddr(&socket, protocol != Protocol::Udp)?;
@@ -390,12 +391,13 @@ fn bound(
     }
 }
 
-/// Whether this machine speaks IPv6, at least with itself.
+/// Returns whether this host supports IPv6, at least on loopback.
 pub(super) fn has_v6() -> bool {
     std::net::UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok()
 }
 
-/// `8000`, `8000-8010`; empty and `0` are any. `None`: it is neither.
+/// Parses a host port or range, such as `8000` or `8000-8010`. Returns `Some(None)` for an empty
+/// string or `0`, meaning any port, and `None` for invalid input.
 pub(super) fn parse_range(text: &str) -> Option<Option<RangeInclusive<u16>>> {
     if text.is_empty() || text == "0" {
         return Some(None);
@@ -405,7 +407,7 @@ pub(super) fn parse_range(text: &str) -> Option<Option<RangeInclusive<u16>>> {
     (first != 0 && first <= last).then_some(Some(first..=last))
 }
 
-/// `80/tcp`, `80`: a container's port.
+/// Parses a container port such as `80/tcp` or `80`.
 pub(super) fn parse_port(text: &str) -> Option<(u16, Protocol)> {
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let port: u16 = port.parse().ok().filter(|port| *port != 0)?;
@@ -421,7 +423,7 @@ mod tests {
     const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
     #[test]
-    fn a_port_has_one_owner_until_it_is_given_back() {
+    fn port_has_one_owner_until_released() {
         let mut ports = Ports::default();
         let port = ports.take("a", Protocol::Tcp, &[LOOPBACK], None).unwrap();
         let wanted = Some(port..=port);
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listening_process_is_told_from_another_container() {
+    fn port_of_a_host_process_is_reported_as_in_use_and_skipped() {
         let listener = TcpListener::bind((LOOPBACK, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut ports = Ports::default();
@@ -454,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_may_restart_and_keeps_its_port() {
+    fn host_process_keeps_its_port_across_a_restart() {
         let listener = TcpListener::bind((ANY, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut ports = Ports::default();
@@ -475,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_docker_writes_them() {
+    fn parses_docker_port_syntax() {
         assert_eq!(parse_range(""), Some(None));
         assert_eq!(parse_range("80"), Some(Some(80..=80)));
         assert_eq!(parse_range("80-82"), Some(Some(80..=82)));

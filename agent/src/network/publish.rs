@@ -1,5 +1,4 @@
-//! From what a container wants published to ports that are held
-//! and rules that lead to it.
+//! Allocates a container's published host ports and derives their DNAT targets.
 
 use super::attach::{Attach, Sandbox};
 use super::endpoint::{addresses, in_order};
@@ -12,13 +11,14 @@ use skep_control::model::{EndpointSettings, PortBinding, interface};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Exposed ports of one container at most: a range of all ports twice over.
+/// The limit on exposed ports per container: twice the full port range.
 const EXPOSED_MAX: usize = 1 << 17;
 
 pub(super) const ANY_V4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub(super) const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
-/// The endpoint that published ports lead to: the one that leads out.
+/// Returns the endpoint that published ports are forwarded to, which is the one with the default
+/// route.
 pub(super) fn endpoint<'a>(
     sandbox: &'a Sandbox,
     mode: &str,
@@ -28,8 +28,8 @@ pub(super) fn endpoint<'a>(
         .find(|(_, endpoint)| !endpoint.gateway.is_empty() || !endpoint.ipv6_gateway.is_empty())
 }
 
-/// Takes the host's ports that the container wishes, and says which they are.
-/// On an error the caller gives back what the container holds.
+/// Allocates the host ports that the container requests and returns the bindings. On error, the
+/// caller must release the container's ports.
 pub(super) fn take(
     ports: &mut Ports,
     wish: &Attach,
@@ -52,12 +52,12 @@ pub(super) fn take(
         }
     }
     let Some((_, endpoint)) = endpoint(sandbox, &wish.mode) else {
-        // Nothing leads in: the ports are known, and published nowhere.
+        // No endpoint is reachable from outside, so the ports are exposed but not published.
         wanted.values_mut().for_each(Vec::clear);
         return Ok(wanted);
     };
     let is_in_v6 = !endpoint.global_ipv6_address.is_empty();
-    // Where the container has none, its clients are carried to it.
+    // If the container has no IPv6 address, IPv6 clients are proxied to it.
     let has_v6 = is_in_v6 || has_v6();
     let mut taken = BTreeMap::new();
     for (port, bindings) in wanted {
@@ -100,7 +100,7 @@ fn container_port(text: &str) -> Result<(u16, Protocol)> {
         .ok_or_else(|| Error::invalid(format!("invalid port specification: \"{text}\"")))
 }
 
-/// `8000-8010/udp` is each of them.
+/// Parses the exposed ports and expands ranges such as `8000-8010/udp`.
 fn exposed(ports: &[String]) -> Result<BTreeMap<String, Vec<PortBinding>>> {
     let mut all = BTreeMap::new();
     for text in ports {
@@ -118,7 +118,7 @@ fn exposed(ports: &[String]) -> Result<BTreeMap<String, Vec<PortBinding>>> {
     Ok(all)
 }
 
-/// The host's addresses that a binding means.
+/// Returns the host addresses for a binding's host IP.
 fn hosts(wished: &str, default: Option<IpAddr>, has_v6: bool) -> Result<Vec<IpAddr>> {
     if wished.is_empty() {
         let v4 = default.unwrap_or(ANY_V4);
@@ -135,7 +135,7 @@ fn hosts(wished: &str, default: Option<IpAddr>, has_v6: bool) -> Result<Vec<IpAd
     Ok(vec![address])
 }
 
-/// Where a container's ports lead.
+/// Returns the container's published ports with their targets.
 pub(super) fn published(sandbox: &Sandbox, mode: &str) -> Vec<Published> {
     let Some((_, endpoint)) = endpoint(sandbox, mode) else {
         return Vec::new();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_refused_in_dockers_words() {
+    fn allocated_port_is_rejected_with_the_docker_message() {
         let mut ports = Ports::default();
         let free = ports.take("other", Protocol::Tcp, &[ANY_V4], None).unwrap();
         let mut wish = wish();

@@ -1,5 +1,5 @@
-//! Level, not edge: what is wanted is computed anew, what is there is dumped,
-//! and the difference applied.
+//! Level-triggered reconciliation: recomputes the desired state, dumps the kernel's state and
+//! applies the difference.
 
 use super::attach::{Live, Sandbox};
 use super::conntrack::Flows;
@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
-/// An endpoint that wants a veth.
+/// An endpoint that needs a veth.
 struct Wired {
     container: String,
     netns: PathBuf,
@@ -34,7 +34,7 @@ struct Wired {
 }
 
 impl Core {
-    /// Makes bridges and veths what they are to be.
+    /// Reconciles bridges, tunnels, veths and macvlan interfaces.
     pub(super) fn reconcile_links(&mut self) -> Result<()> {
         let found = self.links.found()?;
         self.beyond.measure(Instant::now(), &self.tunnels, &found);
@@ -52,7 +52,7 @@ impl Core {
             ports: wired.iter().map(wanted_port).collect(),
         };
         let mut plan = plan(&wanted, &found);
-        // A network that is not known yet: the cluster's are told later.
+        // Keep the links of networks that are not known yet. Swarm networks arrive later.
         let kept = self.unknown_networks();
         let network = |name: &str| Some((*found.link(name)?.owner()?.first()?).to_owned());
         plan.operations.retain(|operation| match operation {
@@ -99,8 +99,8 @@ impl Core {
         Ok(())
     }
 
-    /// Puts back the ways to skep's bridges: the kernel makes their routes with their
-    /// addresses, and never again.
+    /// Restores missing routes to skep's bridges. The kernel creates these routes only when an
+    /// address is added.
     pub(super) fn repair_ways(&mut self) -> Result<()> {
         let mut realised = self.realised();
         realised.retain(|(_, shape)| !shape.is_foreign);
@@ -112,7 +112,7 @@ impl Core {
         self.links.apply(&lost_routes(&bridges, &routes))
     }
 
-    /// The settings of a bridge that was just made.
+    /// Sets the sysctls of a newly created bridge.
     fn set_up_bridge(&mut self, bridge: &str, bridges: &[WantedBridge]) -> Result<()> {
         allow_loopback(bridge)?;
         let has_v6 = bridges
@@ -122,7 +122,7 @@ impl Core {
         let set = sysctl::set(&format!("net/ipv6/conf/{bridge}/disable_ipv6"), disabled);
         if has_v6 {
             set?;
-            // A container is no router of this node's.
+            // Do not accept router advertisements from containers.
             sysctl::set(&format!("net/ipv6/conf/{bridge}/accept_ra"), "0")?;
             sysctl::keep_hearing_routers();
             self.enable_forwarding(Family::V6);
@@ -130,9 +130,8 @@ impl Core {
         Ok(())
     }
 
-    /// Every network of this node has its bridge; the cluster's have one from
-    /// the first container to the last, and the ingress network from the first
-    /// published port.
+    /// Returns the networks that need a bridge on this node: all local bridge networks, swarm
+    /// networks with a container here, and the ingress network once a port is published.
     pub(super) fn realised(&self) -> Vec<(String, Shape)> {
         let used: BTreeSet<&str> = self
             .containers
@@ -196,7 +195,7 @@ impl Core {
             .collect()
     }
 
-    /// Puts a container on a bridge.
+    /// Attaches a container to a bridge with a new veth pair.
     fn plug(&mut self, wired: &Wired) -> Result<()> {
         let endpoint = &wired.endpoint;
         if !netns::exists(&wired.netns) {
@@ -219,7 +218,7 @@ impl Core {
         };
         let namespace = std::fs::File::open(&wired.netns)?;
         self.links.add_veth(&veth, namespace.as_raw_fd())?;
-        // The bridge's end speaks for nobody.
+        // The host end of the veth needs no IPv6 of its own.
         let _ = sysctl::set(&format!("net/ipv6/conf/{}/disable_ipv6", veth.name), "1");
         inside::configure(&wired.netns, &name, endpoint, &wired.shape.subnets)?;
         self.lead_out(&wired.container)
@@ -240,7 +239,7 @@ impl Core {
         inside::lead_out(netns, &ordered)
     }
 
-    /// Makes the packet filter what it is to be, in one step.
+    /// Reconciles the host's nftables table atomically.
     pub(super) fn apply_firewall(&mut self) -> Result<()> {
         let shapes: Vec<Shape> = self.realised().into_iter().map(|(_, s)| s).collect();
         let shapes: Vec<&Shape> = shapes.iter().collect();
@@ -255,18 +254,18 @@ impl Core {
         }
         rules::spare_loopback(&mut ruleset, self.ports.beside_loopback());
         Firewall::open()?.apply(&ruleset)?;
-        // Then only: whom it would carry before there is a rule would not be seen.
+        // Enable the proxies after the DNAT rules, or they would hide early clients' addresses.
         self.ports.lead(&published);
         let leads = |port: &&Published| port.protocol == Protocol::Udp && !port.targets.is_empty();
         let udp_ports: BTreeSet<u16> = published.iter().filter(leads).map(|p| p.port).collect();
         let new: BTreeSet<u16> = udp_ports.difference(&self.udp_ports).copied().collect();
         self.udp_ports = udp_ports;
-        // Who sent to such a port before it led anywhere would go on so.
+        // Flows that began before the port had a DNAT rule would keep bypassing it.
         warn("flows", conntrack::forget(Flows::NotRedirected(&new)));
         Ok(())
     }
 
-    /// Computes all names anew.
+    /// Rebuilds the DNS zone.
     pub(super) fn refresh_names(&mut self) {
         let mut zone = Zone::default();
         for record in self.catalog.all() {
@@ -276,7 +275,7 @@ impl Core {
                 zone.add_network(record.id.as_str(), &record.spec.name, blocks.collect());
             }
         }
-        // There a container answers to published ports alone, which names don't tell.
+        // The ingress network gets no names, since it only serves published ports.
         let ingress = self.ingress().map(|network| network.0);
         for attached in self.containers.values() {
             let endpoints = attached.sandbox.endpoints.values();
@@ -300,7 +299,7 @@ impl Core {
         *self.zone.write().unwrap_or_else(PoisonError::into_inner) = zone;
     }
 
-    /// The names of a service and of its tasks.
+    /// Adds the names of a service and its tasks to the zone.
     fn name_place(&self, zone: &mut Zone, place: &Place) {
         let mut tasks = Vec::new();
         for task in &place.tasks {
@@ -330,8 +329,7 @@ impl Core {
         }
     }
 
-    /// Starts a container's resolver where it wants one, and tells a running
-    /// one what has changed.
+    /// Starts a container's resolver if it needs one, or updates the running one.
     pub(super) fn refresh_resolver(&mut self, container: &str) -> Result<()> {
         let Some(attached) = self.containers.get(container) else {
             return Ok(());
@@ -386,7 +384,7 @@ impl Core {
             .iter()
             .flat_map(|(_, endpoint)| endpoint::addresses(endpoint))
             .collect();
-        // Internal networks only: no name leaves the node either.
+        // A container on internal networks only must not send DNS queries outside either.
         let leads_out = ordered
             .iter()
             .any(|(_, endpoint)| !endpoint::gateways(endpoint).is_empty());
@@ -400,7 +398,7 @@ impl Core {
         }
     }
 
-    /// Takes over containers that live, after a restart of the agent.
+    /// Takes over the running containers after an agent restart.
     pub(super) fn adopt(&mut self, live: &[Live]) -> Result<()> {
         for live in live {
             let (wish, sandbox) = (live.attach.clone(), live.sandbox.clone());
@@ -432,7 +430,7 @@ impl Core {
             }
         }
         if let Err(e) = self.apply_firewall() {
-            // The node goes on: containers without a network can run.
+            // Continue anyway: containers without a network can still run.
             let trouble = format!("WARNING: published ports and ways out do not work: {e}");
             log::error!("network: {trouble}");
             self.troubles.insert(trouble);
@@ -462,13 +460,13 @@ impl Core {
     }
 }
 
-/// Ports published at 127.0.0.1 lead over the bridge.
+/// Enables `route_localnet`, so that ports published at 127.0.0.1 can be routed over the bridge.
 fn allow_loopback(bridge: &str) -> std::io::Result<()> {
     sysctl::set(&format!("net/ipv4/conf/{bridge}/route_localnet"), "1")
 }
 
-/// What a veth carries changes at its inner end first: else nobody would see
-/// afterwards that it lacks there.
+/// Sets the MTU of a veth's inner end. This must precede the host end, which is the only one that
+/// reconciliation checks. Otherwise a failure here would go unnoticed.
 fn set_mtu_inside(wired: &[Wired], veth: &str, mtu: u32) -> Result<()> {
     let mut wired = wired.iter();
     match wired.find(|wired| endpoint::veth_name(&wired.endpoint) == veth) {

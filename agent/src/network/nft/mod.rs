@@ -1,10 +1,11 @@
-//! nf_tables: a whole table as data, and the one batch that makes it so.
+//! Represents an nftables table as data, and applies it in one batch. Supports only the rule
+//! expressions that skep needs.
 //!
-//! Owns the vocabulary of rules that skep needs and nothing more. Invariants: a
-//! table's rules change at once, and no packet passes between the old ones and
-//! the new ones; they change only when they differ, which a chain named after
-//! the table's content tells, with the number of its rules. It does not know what
-//! the rules are for. Expected bytes of any rule: `nft --debug=netlink`.
+//! Invariants: a table's rules change atomically, so no packet slips between the old and the new
+//! rules. They change only when they differ, which is detected by a marker chain named after the
+//! table's content and rule count.
+//!
+//! To see the expected encoding of a rule, run `nft --debug=netlink`.
 
 mod encode;
 mod kernel;
@@ -14,15 +15,15 @@ pub(super) use kernel::{Firewall, Prepared, has_drop_policy};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The name of skep's main table, in a node's namespace and in a container's;
-/// the names of its others begin with it.
+/// The name of skep's main table, in both the host's and a container's namespace. All other skep
+/// tables start with this name.
 pub(super) const TABLE: &str = "skep";
 
-/// A second one in a container's: how clients of published ports are answered.
-/// It changes at other times than the first.
+/// The table in a container's namespace that handles replies to clients of published ports. It is
+/// separate because it changes at different times than the main table.
 pub(super) const RETURN_TABLE: &str = "skep-return";
 
-/// Where a chain hangs.
+/// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Hook {
     Prerouting,
@@ -32,16 +33,16 @@ pub(super) enum Hook {
     Input,
 }
 
-/// What a base chain does.
+/// The type of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum ChainType {
     Filter,
     Nat,
-    /// What it changes of a packet chooses another route.
+    /// Changes to a packet trigger a new route lookup.
     Route,
 }
 
-/// A chain at a hook; a smaller priority comes first.
+/// The hook settings of a base chain. Lower priorities run first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Base {
     pub(super) kind: ChainType,
@@ -52,15 +53,14 @@ pub(super) struct Base {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Chain {
     pub(super) name: String,
-    /// `None`: only reached by a jump.
+    /// `None` for a regular chain, which is only reached by a jump.
     pub(super) base: Option<Base>,
     pub(super) rules: Vec<Rule>,
 }
 
-/// Conditions and, at the end, what happens.
+/// A list of matches, followed by an action.
 pub(super) type Rule = Vec<Expression>;
 
-/// IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Family {
     V4,
@@ -102,7 +102,7 @@ impl Protocol {
         }
     }
 
-    /// IANA's number.
+    /// Returns the IANA protocol number.
     pub(super) fn number(self) -> u8 {
         match self {
             Self::Tcp => 6,
@@ -112,14 +112,14 @@ impl Protocol {
     }
 }
 
-/// An address block.
+/// An IP prefix in CIDR form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Prefix {
     pub(super) address: IpAddr,
     pub(super) length: u8,
 }
 
-/// One step of a rule. A condition that does not hold ends the rule.
+/// One expression of a rule. A match that fails ends the rule.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Expression {
     /// IPv4 or IPv6 packets only.
@@ -139,35 +139,34 @@ pub(super) enum Expression {
     OutputIsNot(String),
     /// The destination is an address of this namespace.
     ToLocal,
-    /// A reply, or belongs to a known flow.
+    /// Matches the conntrack states established and related.
     Established,
-    /// The flow's destination was rewritten.
+    /// Matches flows that were DNATed.
     Redirected,
     /// Marks the flow with the last four bytes of the sender's MAC address.
     MarkFlowBySender,
-    /// A marked flow's packet gets the flow's mark; any other ends the rule.
+    /// Copies the conntrack mark to the packet. Ends the rule if the flow has no mark.
     RestoreMark,
     Jump(String),
     /// Leaves a chain that was jumped to.
     Return,
     Accept,
     Drop,
-    /// Rewrites the destination; needs `Family` before it.
+    /// DNAT to an address and port. Needs `Family` before it.
     RedirectTo(IpAddr, u16),
-    /// Rewrites the destination to one of several, by chance for each flow;
-    /// never empty, all of one family.
+    /// DNAT to one of several targets, chosen at random per flow. The list must be non-empty and of
+    /// one IP family.
     RedirectToAny(Vec<(IpAddr, u16)>),
-    /// Rewrites the destination's address, and no port: any protocol. Needs
-    /// `Family` before it.
+    /// DNAT of the address only, so it works for any protocol. Needs `Family` before it.
     LeadTo(IpAddr),
-    /// The same to one of several, by chance for each flow; never empty, all
-    /// of one family.
+    /// Like `LeadTo`, with the address chosen at random per flow. The list must be non-empty and of
+    /// one IP family.
     LeadToAny(Vec<IpAddr>),
-    /// Refuses a TCP connection; needs `Protocol` before it.
+    /// Rejects a TCP connection with a reset. Needs `Protocol` before it.
     Reset,
-    /// Says that nobody listens there, by ICMP.
+    /// Rejects the packet with ICMP port unreachable.
     Unreachable,
-    /// Rewrites the source to the address of the way out.
+    /// SNAT to the address of the outgoing interface.
     Masquerade,
 }
 
@@ -177,7 +176,7 @@ pub(super) struct Ruleset {
     pub(super) chains: Vec<Chain>,
 }
 
-/// Network bytes of an address.
+/// Returns an address's bytes in network order.
 fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => Ipv4Addr::octets(&v4).to_vec(),
