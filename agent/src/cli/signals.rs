@@ -1,12 +1,12 @@
-//! Signals as something to read: they are blocked in every thread and one
-//! thread takes them from the kernel, in order.
+//! Reads signals from a signalfd. They are blocked in all threads, and one thread reads them in
+//! order.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::mem::{MaybeUninit, size_of};
 use std::os::fd::FromRawFd;
 
-/// Signals that mean something to a container, and the terminal's resize.
+/// The signals to forward to a container, and SIGWINCH.
 const WATCHED: &[i32] = &[
     libc::SIGHUP,
     libc::SIGINT,
@@ -30,12 +30,12 @@ const WATCHED: &[i32] = &[
     libc::SIGSTKFLT,
 ];
 
-/// Signals that arrive.
+/// A signalfd.
 pub(super) struct Signals(File);
 
 impl Signals {
-    /// Takes the given signals over, for this thread and those it starts: to
-    /// be called before there are others.
+    /// Blocks the signals in this thread and in those that it spawns later, and opens a signalfd
+    /// for them. Must be called before any other thread exists.
     pub(super) fn take(signals: &[i32]) -> io::Result<Self> {
         let mut set = MaybeUninit::<libc::sigset_t>::uninit();
         // SAFETY: sigemptyset fills the set it is given; the pointer is valid.
@@ -44,22 +44,22 @@ impl Signals {
             // SAFETY: the set was initialised above; sigaddset only checks the number.
             unsafe { libc::sigaddset(set.as_mut_ptr(), *signal) };
         }
-        // SAFETY: the set is initialised; the old mask is not asked for.
+        // SAFETY: the set is initialised; a null pointer is allowed for the old mask.
         let failed =
             unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, set.as_ptr(), std::ptr::null_mut()) };
         if failed != 0 {
             return Err(io::Error::from_raw_os_error(failed));
         }
-        // SAFETY: the set is initialised; -1 asks for a new descriptor.
+        // SAFETY: the set is initialised; -1 requests a new descriptor.
         let fd = unsafe { libc::signalfd(-1, set.as_ptr(), libc::SFD_CLOEXEC) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor was just made and nobody else owns it.
+        // SAFETY: the descriptor was just created and has no other owner.
         Ok(Self(unsafe { File::from_raw_fd(fd) }))
     }
 
-    /// Every signal a container may be sent, and the resize.
+    /// Takes all signals that can be forwarded to a container, and SIGWINCH.
     pub(super) fn take_all() -> io::Result<Self> {
         Self::take(WATCHED)
     }
@@ -68,13 +68,13 @@ impl Signals {
     pub(super) fn next(&mut self) -> io::Result<i32> {
         let mut info = [0_u8; size_of::<libc::signalfd_siginfo>()];
         self.0.read_exact(&mut info)?;
-        // The number is the record's first field, in the machine's order.
+        // The signal number is the first field, in native byte order.
         let [a, b, c, d, ..] = info;
         i32::try_from(u32::from_ne_bytes([a, b, c, d])).map_err(io::Error::other)
     }
 }
 
-/// The name the API takes; a number where there is none.
+/// Returns a signal's name for the API, or its number if it has no name here.
 pub(super) fn name(signal: i32) -> String {
     let name = match signal {
         libc::SIGHUP => "HUP",

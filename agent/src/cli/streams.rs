@@ -1,27 +1,26 @@
-//! Byte streams of containers: the frames that keep stdout and stderr apart,
-//! and where they go.
+//! Copies container output and demultiplexes Docker's stdout and stderr frames.
 
 use std::io::{self, Read, Write};
 
 /// A frame's header: stream number, three zero bytes, length.
 const HEADER_BYTES: usize = 8;
-/// Payload copied at a time, so that a frame's claimed length costs nothing.
+/// Copy buffer size. Memory use does not depend on a frame's declared length.
 const COPY_BYTES: usize = 32 * 1024;
 
-/// One piece of a framed stream.
+/// A parsed frame header.
 pub(super) struct Frame {
     /// 1 is stdout, 2 is stderr, 3 the daemon's own error.
     pub(super) stream: u8,
     pub(super) length: usize,
 }
 
-/// The next frame's header; none at the end.
+/// Reads the next frame header. Returns `None` at EOF.
 pub(super) fn next_frame(from: &mut impl Read) -> io::Result<Option<Frame>> {
     let mut header = [0; HEADER_BYTES];
     let mut filled = 0;
     while filled < HEADER_BYTES {
         match from.read(&mut header[filled..])? {
-            // A stream cut inside a header ends as if before it.
+            // Treat a truncated header as the end of the stream.
             0 => return Ok(None),
             n => filled += n,
         }
@@ -31,7 +30,7 @@ pub(super) fn next_frame(from: &mut impl Read) -> io::Result<Option<Frame>> {
     Ok(Some(Frame { stream, length }))
 }
 
-/// Copies a framed stream to where its parts belong, flushing as they come.
+/// Splits a framed stream into stdout and stderr, flushing after each frame.
 pub(super) fn demultiplex(
     from: &mut impl Read,
     out: &mut impl Write,
@@ -75,7 +74,7 @@ fn copy_payload(from: &mut impl Read, to: &mut impl Write, length: usize) -> io:
     to.flush()
 }
 
-/// Copies bytes as they come, flushing each piece.
+/// Copies bytes, flushing after each read.
 pub(super) fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     let mut buffer = vec![0; COPY_BYTES];
     loop {
@@ -96,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_go_where_they_belong() {
+    fn demultiplexes_stdout_and_stderr_frames() {
         let mut bytes: &[u8] =
             b"\x01\0\0\0\0\0\0\x03out\x02\0\0\0\0\0\0\x03err\x01\0\0\0\0\0\0\x01!";
         let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -108,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_frame_is_an_error_and_a_cut_stream_is_an_end() {
+    fn an_error_frame_fails_and_a_truncated_stream_ends_normally() {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut bytes: &[u8] = b"\x03\0\0\0\0\0\0\x04oops";
         let e = demultiplex(&mut bytes, &mut out, &mut err).unwrap_err();

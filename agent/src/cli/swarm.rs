@@ -1,4 +1,4 @@
-//! The swarm itself: making, joining, leaving, its tokens, keys and CA.
+//! The `swarm` commands: init, join, leave, update, tokens, unlock keys and the CA.
 
 use skep_control::model::{WORKER_ACCESS_LABEL, WorkerAccess};
 use std::io::{self, BufRead, Write};
@@ -28,9 +28,9 @@ const NODE_FLAGS: &str = "\
 . data-path-addr string Address or interface for containers' traffic
 . listen-addr node-addr Address to listen at (default 0.0.0.0:2377)";
 
-/// The swarm's label that says how many managers shall live.
+/// Swarm label for the number of live managers to maintain.
 const AUTOPILOT: &str = "skep.autopilot";
-/// The one that says who may sign bundles: minisign public keys.
+/// Swarm label that lists the minisign public keys trusted to sign bundles.
 const BUNDLE_KEYS: &str = "skep.bundle.keys";
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -139,7 +139,7 @@ fn availability(inv: &Invocation) -> Outcome<String> {
     }
 }
 
-/// Puts what the flags say into a swarm's spec.
+/// Applies the flags to a swarm spec.
 fn merge(inv: &Invocation, spec: &mut Value, trust_root: &str) -> Outcome {
     let flags = &inv.flags;
     if let Some(access) = flags.get("worker-access") {
@@ -246,7 +246,7 @@ fn init(inv: &Invocation) -> Outcome {
 fn print_join_command(inv: &Invocation, node: &str, worker: bool, manager: bool) -> Outcome {
     let node = inv.client.get(&format!("/nodes/{}", escape(node)))?;
     let swarm = inv.client.get("/swarm")?;
-    // On a worker the leader's address is the one to join at.
+    // On a worker, print the leader's address as the one to join.
     let leader = match node.at("ManagerStatus").is_null() {
         true => leader(inv)?,
         false => node,
@@ -295,7 +295,7 @@ fn join(inv: &Invocation) -> Outcome {
     exit::print_line(&format!("This node joined a swarm as a {role}."))
 }
 
-/// Writes a spec back to the swarm it came from.
+/// Submits a swarm spec. `rotate` names the rotation parameter to enable, if any.
 fn write_back(inv: &Invocation, swarm: &Value, spec: &Value, rotate: &str) -> Outcome {
     let index = swarm.int("Version.Index").to_string();
     let mut query = Query::new().with("version", index);
@@ -329,7 +329,7 @@ fn join_token(inv: &Invocation) -> Outcome {
         let swarm = inv.client.get("/swarm")?;
         return exit::print_line(swarm.text(&format!("JoinTokens.{field}")));
     }
-    // The swarm is asked first: its refusal is the one to show.
+    // Request `/swarm` first, so that its error is the one shown.
     inv.client.get("/swarm")?;
     let info = inv.client.get("/info")?;
     print_join_command(
@@ -431,12 +431,12 @@ fn unlock(inv: &Invocation) -> Outcome {
     Ok(())
 }
 
-/// A line from standard input, not shown when typed.
+/// Reads a line from standard input without echo and trims it.
 pub(super) fn read_secret(prompt: &str) -> Outcome<String> {
     Ok(read_password(prompt)?.trim().to_owned())
 }
 
-/// The same with the blanks at its ends.
+/// Like `read_secret`, but keeps leading and trailing whitespace.
 pub(super) fn read_password(prompt: &str) -> Outcome<String> {
     let stdin = io::stdin();
     let before = rustix::termios::tcgetattr(&stdin).ok();
@@ -507,10 +507,10 @@ fn ca(inv: &Invocation) -> Outcome {
     }
 }
 
-/// How often the nodes' certificates are looked at while a root rotates.
+/// Poll interval for the nodes' certificates during a root CA rotation.
 const ROTATION_POLL: std::time::Duration = std::time::Duration::from_millis(200);
 
-/// Waits until every node has a certificate of the new root.
+/// Waits until every node has a certificate from the new root CA.
 fn wait_for_rotation(inv: &Invocation) -> Outcome {
     let mut shown = String::new();
     loop {

@@ -1,5 +1,5 @@
-//! How a service settles: what `create`, `update`, `scale` and `rollback`
-//! show until every task runs and has run for the monitor period.
+//! Shows a service's progress for `create`, `update`, `scale` and `rollback` until it converges,
+//! which is when every task has been running for the monitor period.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,21 +17,22 @@ use super::super::time::Moment;
 use super::screen::Screen;
 use super::target::path;
 
-/// How often the service is looked at.
+/// Poll interval for the service's state.
 const POLL: Duration = Duration::from_millis(200);
-/// How long tasks are watched when the service does not say.
+/// Default monitor period, used if the service sets none.
 const MONITOR: Duration = Duration::from_secs(5);
-/// More tasks than this get no line of their own.
+/// Services with more tasks than this get no per-task lines.
 const BARS_MAX: i64 = 20;
-/// A task's way in steps, for the length of its bar.
+/// Number of steps in a task's progress bar, up to `running` (or `complete` for jobs).
 const STEPS: i64 = 9;
 const JOB_STEPS: i64 = 10;
-/// Width of the longest state, `preparing`, that a bar stands beside.
+/// Width of the longest state name shown next to a bar, `preparing`.
 const STATE_WIDTH: usize = 9;
-/// What precedes the cause in the error of a container that did not start.
+/// The text that precedes the cause in a container start error.
 const START_FAILURE: &str = "unable to start container process: ";
 
-/// States in the order a task goes through them; terminal ones after running.
+/// Returns a state's 1-based position in the task lifecycle, or 0 if it is unknown. Terminal states
+/// come after `running`.
 fn step(state: &str) -> i64 {
     const STATES: [&str; 14] = [
         "new",
@@ -60,7 +61,7 @@ pub(in crate::cli) fn is_terminal(state: &str) -> bool {
     step(state) > step("running")
 }
 
-/// What one kind of service has to reach.
+/// The convergence target for each service mode.
 enum Goal {
     Replicated { slots: BTreeMap<i64, i64> },
     Global,
@@ -75,13 +76,13 @@ struct Progress {
     done: bool,
 }
 
-/// Ctrl-c while a service settles: it leaves the service to go on by itself.
-/// Pressed again it ends the client at once.
+/// Handles Ctrl-C while waiting. The first press stops waiting and lets the operation continue in
+/// the background. The second exits immediately.
 pub(in crate::cli) struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// To be taken before the first request, while there is one thread; when
-    /// nothing will be waited for, ctrl-c keeps its effect.
+    /// Takes over SIGINT. Call it before the first request, while there is only one thread. With
+    /// `detach`, SIGINT keeps its default action.
     pub(in crate::cli) fn take(detach: bool) -> Outcome<Self> {
         let pressed = Arc::new(AtomicBool::new(false));
         if detach {
@@ -104,20 +105,20 @@ impl Interrupt {
     }
 }
 
-/// What the update's state says of how to go on.
+/// Whether to keep waiting, based on the update status.
 enum Course {
     On,
     Finished,
 }
 
-/// What is remembered between looks at a service.
+/// State kept between polls.
 #[derive(Default)]
 struct Watch {
-    /// Since when every task has run.
+    /// When all tasks were first seen running.
     settled_at: Option<Instant>,
     settled: bool,
     rollback: bool,
-    /// What to say of a rollback at the end.
+    /// The rollback message to print at the end.
     message: Option<String>,
 }
 
@@ -148,7 +149,7 @@ impl Watch {
         Ok(Course::On)
     }
 
-    /// Says how long the tasks have yet to run, or that one ran no longer.
+    /// Shows the remaining monitor time, or reports that a task failed during it.
     fn verify(&mut self, monitor: Duration, screen: &mut Screen) -> Outcome {
         if self.settled {
             let since = *self.settled_at.get_or_insert_with(Instant::now);
@@ -163,7 +164,7 @@ impl Watch {
     }
 }
 
-/// Waits until a service has settled, showing how it goes.
+/// Waits until a service has converged, showing its progress.
 pub(in crate::cli) fn wait(
     inv: &Invocation,
     name: &str,
@@ -220,7 +221,7 @@ pub(in crate::cli) fn wait(
     }
 }
 
-/// A job whose timetable has not had it run yet: that may take until next month.
+/// Returns true for a scheduled job that has not run yet. Its first run could be weeks away.
 fn is_idle(service: &Value) -> bool {
     let last = Moment::parse(service.text("JobStatus.LastExecution"));
     let has_run = last.is_some_and(|at| at.seconds > 0);
@@ -255,7 +256,7 @@ impl Progress {
         })
     }
 
-    /// Looks at the tasks once; whether the goal is reached.
+    /// Polls the tasks once and returns whether the goal is reached.
     fn look(&mut self, inv: &Invocation, service: &Value, rollback: bool) -> Outcome<bool> {
         let mut filters = Filters::default();
         filters.add("service", service.text("ID"));
@@ -343,7 +344,7 @@ impl Progress {
         self.close(running, wanted, rollback)
     }
 
-    /// A task that runs no more opens the count again.
+    /// Resumes progress reporting if a task is no longer running.
     fn note_failures<'t>(&mut self, mut tasks: impl Iterator<Item = &'t &'t Value>) {
         if self.done && tasks.any(|task| task.text("Status.State") != "running") {
             self.done = false;
@@ -381,7 +382,7 @@ impl Progress {
         self.close(running, wanted, rollback)
     }
 
-    /// A task's own line: its error, or how far it is.
+    /// Shows a task's error or progress bar.
     fn task_line(&mut self, id: &str, task: &Value, steps: i64) -> Outcome {
         if self.done {
             return Ok(());
@@ -481,8 +482,8 @@ fn runs(task: &Value) -> bool {
     !is_terminal(task.text("DesiredState")) && task.text("Status.State") == "running"
 }
 
-/// The task that stands for each slot or node: the one wanted most, and of
-/// those the one least far on, so that a replacement hides what it replaces.
+/// Picks one task per slot or node: the one with the earliest desired state, then the earliest
+/// actual state. A replacement therefore hides the task that it replaces.
 fn leading<K: Ord>(
     tasks: &[Value],
     key: impl Fn(&Value) -> K,
@@ -501,7 +502,7 @@ fn leading<K: Ord>(
     lead
 }
 
-/// The task of a job's iteration that stands for each slot or node.
+/// Picks one task of a job iteration per slot or node: the one with the earliest state.
 fn newest<K: Ord>(
     tasks: &[Value],
     iteration: i64,
@@ -533,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_stands_for_its_slot() {
+    fn a_replacement_task_represents_its_slot() {
         let tasks = [
             task(1, "shutdown", "failed"),
             task(1, "running", "starting"),
@@ -545,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_idle_until_its_schedule_has_it_run() {
+    fn a_scheduled_job_is_idle_until_its_first_run() {
         let job = |labels: serde_json::Value, last: &str| {
             Value::from(serde_json::json!({
                 "Spec": {"Labels": labels},

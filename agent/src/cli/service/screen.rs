@@ -1,5 +1,4 @@
-//! Lines of progress: on a terminal each replaces what it said before,
-//! elsewhere they follow one another.
+//! Progress lines, updated in place on a terminal and appended otherwise.
 
 use super::super::exit::{self, Outcome};
 use super::super::terminal;
@@ -7,8 +6,7 @@ use super::super::terminal;
 /// Terminals narrower than this show no bars.
 const BAR_COLUMNS_MIN: u16 = 110;
 
-/// Where progress is shown: lines that replace each other on a terminal, one
-/// after another elsewhere.
+/// The progress display and the lines currently on it.
 pub(super) struct Screen {
     quiet: bool,
     terminal: bool,
@@ -28,7 +26,7 @@ impl Screen {
         }
     }
 
-    /// Cuts a text to one line of the terminal, so that it can be replaced.
+    /// Truncates text to one terminal line, so that it can be updated in place.
     pub(super) fn fitted(&self, id: &str, text: &str) -> String {
         match terminal::size().filter(|(_, columns)| self.terminal && *columns > 0) {
             Some((_, columns)) => super::super::format::ellipsis(
@@ -39,7 +37,7 @@ impl Screen {
         }
     }
 
-    /// Shows a line under an id.
+    /// Shows or updates the line for `id`.
     pub(super) fn show(&mut self, id: &str, text: &str) -> Outcome {
         if self.quiet {
             return Ok(());
@@ -71,7 +69,7 @@ impl Screen {
         exit::print(&format!("\x1b[{up}A\x1b[2K\r{id}: {text}\r\x1b[{up}B"))
     }
 
-    /// Shows a line with how far it is; only where a bar can be seen move.
+    /// Shows a line with a progress bar. Does nothing without a terminal.
     pub(super) fn bar(&mut self, id: &str, text: &str, current: i64, total: i64) -> Outcome {
         if !self.terminal {
             return Ok(());

@@ -1,5 +1,5 @@
-//! What `create` and `update` share: scalar flags put into a specification,
-//! names resolved by the daemon, the image's digest.
+//! Code shared by `create` and `update`: applying scalar flags to a spec, resolving names through
+//! the daemon, and pinning the image digest.
 
 use super::super::command::Invocation;
 use super::super::convert::service::{FileReference, credential_spec, file_reference};
@@ -17,7 +17,7 @@ pub(super) fn any(flags: &Flags, names: &[&str]) -> bool {
     names.iter().any(|name| flags.changed(name))
 }
 
-/// Strings, switches and numbers that have one field each.
+/// Applies the flags that each set a single field.
 pub(super) fn scalars(flags: &Flags, spec: &mut Value) -> Outcome {
     let task = spec.at_mut("TaskTemplate");
     let container = task.at_mut("ContainerSpec");
@@ -145,7 +145,7 @@ fn log_driver(flags: &Flags, task: &mut Value, name: &str) {
     task.set("LogDriver", driver);
 }
 
-/// The six settings of an update's or a rollback's pace.
+/// Applies the six `--update-*` or `--rollback-*` flags.
 fn pace(flags: &Flags, spec: &mut Value, prefix: &str, field: &str) {
     let flag = |name: &str| format!("{prefix}-{name}");
     let names = [
@@ -191,7 +191,7 @@ fn pace(flags: &Flags, spec: &mut Value, prefix: &str, field: &str) {
     }
 }
 
-/// The id of a network of the swarm.
+/// Resolves a swarm network's name to its ID.
 pub(super) fn network_id(inv: &Invocation, name: &str) -> Outcome<String> {
     let url = Query::new()
         .with("scope", "swarm")
@@ -199,7 +199,7 @@ pub(super) fn network_id(inv: &Invocation, name: &str) -> Outcome<String> {
     Ok(inv.client.get(&url)?.text("Id").to_owned())
 }
 
-/// References to secrets or configs with the ids of what they name.
+/// Parses secret or config references and resolves their names to IDs.
 pub(super) fn file_references(
     inv: &Invocation,
     kind: &str,
@@ -245,8 +245,8 @@ pub(super) fn file_references(
     Ok(all)
 }
 
-/// Gives the image a tag, and its digest when the daemon can name it; the
-/// warning of Docker when it cannot.
+/// Adds the default tag to the image and, with `look_up`, pins its digest and platforms. Returns a
+/// warning if the lookup fails or the daemon sends one.
 pub(in crate::cli) fn pin_image(
     inv: &Invocation,
     spec: &mut Value,
@@ -283,7 +283,7 @@ pub(in crate::cli) fn pin_image(
         .map(|platform| {
             let architecture = platform.text("architecture");
             let mut value = Value::Null;
-            // Nodes say armv7l where images say arm: no architecture fits both.
+            // Omit the architecture for ARM: nodes report `armv7l` but images say `arm`.
             if architecture.to_lowercase() != "arm" && !architecture.is_empty() {
                 value.set("Architecture", architecture);
             }

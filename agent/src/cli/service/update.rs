@@ -11,7 +11,7 @@ use super::spec::{pin_image, scalars};
 use super::target::{path, registry_auth};
 use super::{hardware, lists, progress};
 
-/// Writes a specification back to the service it came from.
+/// Submits a spec as an update of `service` and returns the daemon's warnings.
 fn write_back(
     inv: &Invocation,
     service: &Value,
@@ -140,7 +140,7 @@ fn scale_one(inv: &Invocation, name: &str, count: i64) -> Outcome {
     exit::print_line(&format!("{name} scaled to {count}"))
 }
 
-/// Puts what the flags say into a specification.
+/// Applies the flags to a spec.
 fn edit(inv: &Invocation, spec: &mut Value) -> Outcome {
     let flags = &inv.flags;
     replicas(flags, spec)?;

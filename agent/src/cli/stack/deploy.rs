@@ -1,7 +1,7 @@
-//! `stack deploy`: what the files ask for is made, or made so.
+//! `stack deploy`: creates or updates the objects that the stack files describe.
 //!
-//! Invariant: nothing is touched before every file has been read and every
-//! spec made; deploying the same again changes nothing.
+//! Invariants: nothing is changed until every file is read and every spec is built. Deploying the
+//! same stack again changes nothing.
 
 use super::{FILES, load_named, of_stack, tell_ignored};
 use crate::cli::command::{Arity, Command, Invocation};
@@ -53,8 +53,8 @@ fn run(inv: &Invocation) -> Outcome {
     bring(inv, stack, specs, contents, resolve)
 }
 
-/// Brings a stack to what its specs say, as the flags of `inv` want it done. A
-/// secret or config without content must be there already.
+/// Creates or updates a stack's objects to match `specs`, according to the flags of `inv`. A secret
+/// or config without content must already exist.
 pub(in crate::cli) fn bring(
     inv: &Invocation,
     stack: &str,
@@ -63,7 +63,7 @@ pub(in crate::cli) fn bring(
     resolve: &str,
 ) -> Outcome {
     let flags = &inv.flags;
-    // Waiting is asked for in so many words, as by Docker's client today.
+    // Wait only with an explicit `--detach=false`, as Docker's client does.
     let waits = flags.changed("detach") && !flags.bool("detach");
     let interrupt = service::Interrupt::take(!waits)?;
     let there = inv.client.get(&of_stack(stack).on("/services"))?;
@@ -85,7 +85,7 @@ pub(in crate::cli) fn bring(
         names.push(spec.name.clone());
         ready.push(prepare(inv, spec, &there, &ids, resolve)?);
     }
-    // The stack moves on as a whole: nothing is rolled before all images are there.
+    // Prefetch all images before updating any service, so the stack is updated together.
     let prefetched = ready.iter().filter(|service| service.is_prefetched);
     for document in distinct(prefetched.map(|service| &service.document)) {
         image::prefetch_for(inv, document)?;
@@ -105,7 +105,7 @@ pub(in crate::cli) fn bring(
     Ok(())
 }
 
-/// One of all services that want the same image on the same nodes.
+/// Keeps one service for each distinct combination of image and constraints.
 fn distinct<'a>(services: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
     let mut known = BTreeSet::new();
     services
@@ -113,13 +113,13 @@ fn distinct<'a>(services: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
         .collect()
 }
 
-/// What a secret or config is to hold.
+/// Returns the content of a secret or config.
 pub(in crate::cli) fn content(file: &NewFile) -> Outcome<Vec<u8>> {
     let Some(path) = &file.path else {
         return Ok(file.spec.data.clone());
     };
     let (noun, name) = (file.kind.noun(), &file.spec.name);
-    // One more than is taken shows that it is too much.
+    // Read one byte past the limit, so that oversized content is detected.
     files::read(path, file.kind.bytes_max() as u64 + 1)
         .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
 }
@@ -174,7 +174,7 @@ fn networks(inv: &Invocation, stack: &str, specs: &Specs) -> Outcome {
     Ok(())
 }
 
-/// Has the swarm keep a secret or config; one that is there gets its labels.
+/// Creates a secret or config, or updates an existing one's labels.
 fn keep(inv: &Invocation, file: &NewFile, content: &[u8]) -> Outcome {
     let (noun, name) = (file.kind.noun(), &file.spec.name);
     let body = json!({
@@ -204,7 +204,7 @@ fn keep(inv: &Invocation, file: &NewFile, content: &[u8]) -> Outcome {
     Ok(())
 }
 
-/// Ids of what a service names, by kind and name.
+/// IDs of the referenced secrets and configs, by kind and name.
 type FileIds = BTreeMap<(FileKind, String), String>;
 
 fn find_files(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> Outcome {
@@ -227,13 +227,13 @@ fn find_files(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> Outcom
     Ok(())
 }
 
-/// A service as the swarm is to have it.
+/// A service that is ready to be deployed.
 struct Ready<'a> {
     name: String,
-    /// What has that name now.
+    /// The existing service with this name, if any.
     there: Option<&'a Value>,
     document: Value,
-    /// Who the user is to the registry of its image.
+    /// Credentials for the image's registry.
     login: Option<String>,
     is_prefetched: bool,
 }
@@ -268,7 +268,7 @@ fn prepare<'a>(
             .is_some_and(|known| known.str() == image)
     });
     if let Some(there) = there {
-        // What was rolled anew by hand is not rolled again.
+        // Keep the `ForceUpdate` counter, so an earlier `--force` does not cause another rollout.
         let force = there.int("Spec.TaskTemplate.ForceUpdate");
         spec.task_template.force_update = force.unsigned_abs();
         if is_same && resolve != "always" {
@@ -291,7 +291,7 @@ fn prepare<'a>(
     })
 }
 
-/// `later`: the stack's services, if they were asked for once more.
+/// Creates or updates a service. `later` holds the stack's services if they were fetched again.
 fn deploy(inv: &Invocation, service: &Ready<'_>, later: &Value) -> Outcome {
     let (name, document) = (&service.name, &service.document);
     let login = service.login.as_deref();
@@ -319,8 +319,8 @@ fn deploy(inv: &Invocation, service: &Ready<'_>, later: &Value) -> Outcome {
     Ok(())
 }
 
-/// Which version of a service is replaced. Images may come for hours, and each step of
-/// an update that still goes on makes another one: only another spec is to be refused.
+/// Returns the service version to update. Prefetching can take hours, and each step of a running
+/// update increments the version. The newer version is used unless the spec has changed.
 fn version(there: &Value, later: &Value) -> i64 {
     let id = there.text("ID");
     let mut later = later.elements().iter();
@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_asked_for_once_for_the_same_nodes() {
+    fn an_image_is_prefetched_once_per_set_of_constraints() {
         let service = |name: &str, image: &str, constraints: &[&str]| {
             Value::from(json!({
                 "Name": name,
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_went_on_meanwhile_is_no_change_of_a_service() {
+    fn uses_the_newer_version_only_if_the_spec_is_unchanged() {
         let service = |version: u32, image: &str| {
             Value::from(json!({
                 "ID": "web",

@@ -1,4 +1,4 @@
-//! What there is of stacks, and their end.
+//! `stack ls`, `ps`, `services` and `rm`.
 
 use super::{check_name, of_stack};
 use crate::cli::command::{Arity, Command, Invocation};
@@ -103,7 +103,7 @@ fn services(inv: &Invocation) -> Outcome {
     service::print(inv, &services)
 }
 
-/// The user's filters, and the stack's label.
+/// Returns the user's filters plus the stack's label.
 fn with_stack(inv: &Invocation, stack: &str) -> Outcome<Filters> {
     let mut filters = Filters::parse(inv.flags.list("filter"))?;
     filters.add("label", format!("{NAMESPACE_LABEL}={stack}"));
@@ -117,7 +117,7 @@ fn remove(inv: &Invocation) -> Outcome {
     let mut failures = Vec::new();
     for stack in &inv.operands {
         let mut is_empty = true;
-        // Services first: what they use is free then.
+        // Remove services first, so that the objects they use are no longer in use.
         for (noun, id, name) in [
             ("service", "ID", "Spec.Name"),
             ("secret", "ID", "Spec.Name"),
@@ -147,7 +147,7 @@ fn remove(inv: &Invocation) -> Outcome {
     Exit::all(failures)
 }
 
-/// Waits until no task of a stack runs any more.
+/// Waits until all of a stack's tasks are in a terminal state.
 fn gone(inv: &Invocation, stack: &str) -> Outcome {
     const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(200);
     loop {

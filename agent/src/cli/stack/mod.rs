@@ -1,7 +1,8 @@
-//! Stacks: services, networks and more that one file describes.
+//! The `stack` commands. A stack is a set of services, networks and other objects described by
+//! Compose files.
 //!
-//! What a file means is decided by [`skep_control::compose`]; here are the
-//! files, the environment, and the words about them.
+//! [`skep_control::compose`] interprets the files. This module reads them and the environment, and
+//! prints the warnings.
 
 mod deploy;
 mod list;
@@ -20,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::Path;
 
-/// The files that make a stack, for every command that takes them.
+/// The flags that select stack files, shared by all commands that read them.
 pub(super) const FILES: &str = "\
 c compose-file list Path to a stack file, or - for standard input; later files override earlier ones (default: compose.yaml)
 f file list Same as --compose-file
@@ -45,14 +46,14 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// Everything that has a stack's label.
+/// Returns a query for all objects with the stack's label.
 fn of_stack(stack: &str) -> Query {
     let mut filters = Filters::default();
     filters.add("label", format!("{NAMESPACE_LABEL}={stack}"));
     Query::new().filters(&filters)
 }
 
-/// Docker's words for a name that nothing can begin with.
+/// Rejects, with Docker's message, a stack name that is empty or contains whitespace or quotes.
 pub(super) fn check_name(stack: &str) -> Outcome {
     let is_empty = stack.trim().is_empty();
     match is_empty || stack.contains(|c: char| c.is_whitespace() || "\"'".contains(c)) {
@@ -71,7 +72,7 @@ fn config(inv: &Invocation) -> Outcome {
     exit::print(&loaded.stack.to_yaml())
 }
 
-/// What the files say and is gone when they are printed.
+/// Warns about options that are omitted from the printed stack.
 fn tell_dropped(loaded: &Loaded) {
     let dropped = &loaded.remarks.ineffective.dropped;
     let names: Vec<&str> = dropped.iter().map(String::as_str).collect();
@@ -83,7 +84,7 @@ fn tell_dropped(loaded: &Loaded) {
     }
 }
 
-/// What the files say and a deployment ignores, in the words of Docker's client.
+/// Warns about options that a deployment ignores, with the messages of Docker's client.
 pub(super) fn tell_ignored(loaded: &Loaded) {
     for told in ignored(&loaded.remarks.ineffective) {
         exit::warn(&told);
@@ -109,7 +110,7 @@ fn ignored(found: &Ineffective) -> Vec<String> {
     told
 }
 
-/// What a command's flags name.
+/// Loads the stack files named by the flags, or else the default files.
 fn load_named(inv: &Invocation, interpolates: bool) -> Outcome<Loaded> {
     let mut files = [inv.flags.list("compose-file"), inv.flags.list("file")].concat();
     if files.is_empty() {
@@ -142,10 +143,9 @@ fn default_files() -> Vec<String> {
     [main].into_iter().chain(find(".override")).collect()
 }
 
-/// Reads the files, and what they need, into one stack; says what is worth a
-/// word.
+/// Loads the files and those that they reference into one stack, and prints any warnings.
 pub(super) fn load(paths: &[String], profiles: &[String], interpolates: bool) -> Outcome<Loaded> {
-    // Docker's flag takes several paths at once.
+    // Docker's flag accepts comma-separated paths.
     let paths: Vec<&str> = paths.iter().flat_map(|path| path.split(',')).collect();
     let Some(first) = paths.first() else {
         return Err(Exit::failure(
@@ -201,7 +201,7 @@ pub(super) fn load(paths: &[String], profiles: &[String], interpolates: bool) ->
     Ok(loaded)
 }
 
-/// The absolute folder of a stack file, which its relative paths start from.
+/// Returns the absolute directory of a stack file, the base for its relative paths.
 fn folder_of(path: &str) -> Outcome<String> {
     let path = std::path::absolute(path)?;
     let folder = path.parent().unwrap_or(&path);
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_ignored_is_said_as_docker_says_it() {
+    fn warnings_about_ignored_options_match_docker() {
         assert!(ignored(&Ineffective::default()).is_empty());
         let found = Ineffective {
             dropped: BTreeSet::from(["develop".to_owned()]),
