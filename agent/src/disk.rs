@@ -1,9 +1,7 @@
-//! Small files that are whole or absent, never half; and the end of folders
-//! that containers filled.
+//! Atomic writes of small files, and removal of directory trees that containers created.
 //!
-//! Owns the way a record gets to disk: a header line with version and
-//! checksum, a temporary file beside the target, a rename. What the record
-//! says is its user's business.
+//! A record is a header line with a version and a checksum, followed by JSON. It is written to a
+//! temporary file beside the target and then renamed, so it is never seen half written.
 
 use crate::error::{Error, Result};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
@@ -16,33 +14,32 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// What a write promises.
+/// The durability guarantee of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// It survives a power cut that comes after the call returned.
+    /// The data survives a power failure after the call returns.
     Synced,
-    /// It survives this process; a power cut may lose it, and then the older
-    /// version or nothing is there. For what can be made again.
+    /// The data survives a process crash. After a power failure, the older version or no file may
+    /// remain. Use it for data that can be recreated.
     Cached,
 }
 
-/// First word of every record; the number is the format's version.
+/// The start of every record's header. The number is the format version.
 const MAGIC: &str = "skep-record-1";
-/// Largest record accepted, bytes: a container's request is limited to 4 MiB
-/// by the API, so that anything larger is not ours.
+/// Maximum record size in bytes. The API limits a container request to 4 MiB, so skep never writes
+/// a larger record.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
-/// Folders within folders that a removal goes down into: each takes two
-/// descriptors and some of a thread's stack.
+/// Maximum recursion depth of a removal. Each level uses two file descriptors and some stack.
 const DEPTH_MAX: usize = 64;
-/// How a folder is opened that is to be emptied.
+/// Flags for opening a directory that is to be emptied.
 const FOLDER: OFlags = OFlags::RDONLY
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
-/// Mode of records: environments may hold secrets.
+/// File mode of records. Environment variables in them may hold secrets.
 const RECORD_MODE: u32 = 0o600;
 
-/// Puts `bytes` at `path` in one step.
+/// Atomically replaces the file at `path` with `bytes`.
 pub(crate) fn write(path: &Path, bytes: &[u8], durability: Durability) -> Result<()> {
     let staged = path.with_extension("new");
     let written = stage(&staged, bytes, durability)
@@ -52,8 +49,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8], durability: Durability) -> Result
             _ => Ok(()),
         });
     if written.is_err() {
-        // Nothing half-made stays; a leftover would only waste the space that
-        // may just have run out.
+        // Remove the temporary file: the disk may have just run out of space.
         let _ = fs::remove_file(&staged);
     }
     written.map_err(|e| failure("write", path, &e))
@@ -73,12 +69,12 @@ fn stage(staged: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> 
     Ok(())
 }
 
-/// Makes the entries of a folder durable.
+/// Fsyncs a directory, which makes its entries durable.
 pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Puts a record at `path` in one step.
+/// Atomically writes a record to `path`.
 pub(crate) fn write_record<T: Serialize>(
     path: &Path,
     record: &T,
@@ -94,8 +90,8 @@ fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The record at `path`; `None` when there is none. A damaged one is an error
-/// that names the file.
+/// Reads the record at `path`. Returns `None` if it does not exist, and an error that names the
+/// file if it is corrupt.
 pub(crate) fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -111,8 +107,8 @@ pub(crate) fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>>
         .map_err(|why| Error::internal(format!("{}: {why}", path.display())))
 }
 
-/// As [`read_record`], of what a node can go on without: what does not read
-/// makes way, for people to look at, and the log says what is to be done.
+/// Like [`read_record`], for records that the node can run without. An unreadable file is renamed
+/// to `*.damaged` for inspection, and `remedy` is logged.
 pub(crate) fn read_or_put_aside<T: DeserializeOwned>(
     path: &Path,
     remedy: &str,
@@ -144,9 +140,9 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|e| format!("damaged record: {e}"))
 }
 
-/// Removes a folder with all that is in it, however deep. A container can make
-/// trees that would use up this process's descriptors, or its stack: what lies
-/// too deep is moved up first, beside what the folder has.
+/// Removes a directory tree of any depth. A container can create a tree deep enough to exhaust this
+/// process's descriptors or stack, so directories below `DEPTH_MAX` are first moved to the top of
+/// the tree.
 pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
     let top = rustix::fs::open(path, FOLDER, Mode::empty())?;
     let mut moved = 0;
@@ -186,29 +182,29 @@ fn move_up(folder: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> io:
     loop {
         *moved += 1;
         match rustix::fs::renameat(folder, name, top, format!(".deep-{moved}")) {
-            // Left by a removal that did not come to its end.
+            // The name is left over from an interrupted removal.
             Err(Errno::EXIST | Errno::NOTEMPTY) => {}
             done => return Ok(done?),
         }
     }
 }
 
-/// An input or output error in the words that Docker's daemon would use.
+/// Formats an I/O error as Docker's daemon would.
 pub(crate) fn failure(action: &str, path: &Path, error: &io::Error) -> Error {
     let text = error.to_string();
     let reason = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::DQUOT) => "disk quota exceeded".to_owned(),
-        // The system's words, as Go has them.
+        // Go's wording: the system's error text in lower case.
         Some(_) => text.split(" (os error").next().unwrap_or("").to_lowercase(),
         None => text,
     };
     Error::internal(format!("{action} {}: {reason}", path.display()))
 }
 
-/// Returns whether the file system of a directory refuses all writes.
+/// Returns whether the file system of a directory rejects all writes.
 ///
-/// After an error, ext4 does so while its mount flags still say `rw`. Removing an
-/// attribute that does not exist shows that, and writes no data.
+/// After an error, ext4 does so while its mount flags still show `rw`. Removing a nonexistent
+/// extended attribute detects this without writing any data.
 pub(crate) fn is_read_only(directory: &Path) -> bool {
     use rustix::io::Errno;
     let removed = rustix::fs::removexattr(directory, "user.skep.probe");
@@ -220,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_comes_back() {
+    fn a_record_round_trips() {
         let bytes = encode(&vec!["a", "b"]).expect("strings have a JSON form");
         assert_eq!(
             decode::<Vec<String>>(&bytes),
@@ -229,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn every_torn_or_flipped_record_is_told() {
+    fn every_truncated_or_corrupted_record_is_rejected() {
         let bytes = encode(&vec!["one", "two"]).expect("strings have a JSON form");
         for cut in 0..bytes.len() {
             assert!(
@@ -245,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_have_dockers_words() {
+    fn io_errors_use_dockers_wording() {
         for (errno, words) in [
             (Errno::NOSPC, "no space left on device"),
             (Errno::ROFS, "read-only file system"),
@@ -258,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_goes_that_is_deeper_than_any_path() {
+    fn removes_a_tree_deeper_than_path_max() {
         let folder = std::env::temp_dir().join(format!("skep-deep-{}", std::process::id()));
         fs::create_dir_all(&folder).expect("temporary folder");
         let mut at = OwnedFd::from(File::open(&folder).expect("opens"));
@@ -276,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn write_replaces_whole_and_leaves_no_staging() {
+    fn write_replaces_the_file_and_leaves_no_temporary_file() {
         let folder = std::env::temp_dir().join(format!("skep-disk-{}", std::process::id()));
         fs::create_dir_all(&folder).expect("temporary folder");
         let path = folder.join("record");

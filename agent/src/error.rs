@@ -1,5 +1,5 @@
-//! The one error that crosses module borders on a node: what kind of failure
-//! it is (the API turns that into a status code) and a message for a person.
+//! The agent's shared error type: a kind, which the API maps to an HTTP status code, and a
+//! human-readable message.
 
 use std::fmt;
 
@@ -7,30 +7,31 @@ use std::fmt;
 /// that warning as a problem.
 pub(crate) const DISK_WARNING: &str = "WARNING: disk: ";
 
-/// What went wrong, in the API's terms.
+/// The category of an error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// 304: already so; nothing was done.
+    /// 304: the object is already in the requested state.
     NotModified,
-    /// 400: the request itself is wrong.
+    /// 400: the request is invalid.
     Invalid,
-    /// 401: not with that key.
+    /// 401: the key or credentials are wrong.
     Unauthorized,
-    /// 403: known, and not allowed.
+    /// 403: the operation is not allowed.
     Forbidden,
     /// 404: no such object.
     NotFound,
     /// 409: the object's state does not allow it.
     Conflict,
-    /// 500: it failed, and it is not the caller's fault.
+    /// 500: an internal failure that the caller did not cause.
     Internal,
-    /// 501: skep does not do this.
+    /// 501: skep does not support this.
     NotImplemented,
-    /// 503: not now: no swarm, not a manager, no quorum, locked.
+    /// 503: currently unavailable, because there is no swarm or no quorum, or the node is locked or
+    /// not a manager.
     Unavailable,
 }
 
-/// A failure with a message that names the input, the place and the way out.
+/// An error. Its message should name the input, where it failed, and how to fix it.
 #[derive(Clone, Debug)]
 pub(crate) struct Error {
     pub(crate) kind: Kind,
@@ -60,7 +61,7 @@ impl Error {
         unavailable => Unavailable;
     }
 
-    /// The same failure with where it happened in front.
+    /// Prefixes the message with context.
     pub(crate) fn within(mut self, place: impl fmt::Display) -> Self {
         self.message = format!("{place}: {}", self.message);
         self

@@ -1,6 +1,7 @@
-//! Finding again what was there: after the agent's end, its upgrade, or the
-//! machine's. Containers whose shims live are taken over as they are; of the
-//! others the shim's exit record tells the end, or nobody does (a reboot).
+//! Recovers existing containers after an agent restart, an upgrade or a reboot.
+//!
+//! Containers with a live shim are adopted as they are. For the others, the shim's exit record
+//! gives the exit status. If there is none, as after a reboot, the status is unknown.
 
 use super::Executor;
 use super::container::{Container, state_path};
@@ -18,22 +19,21 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// A shim answers at once, unless the machine is out of breath.
+/// Timeout for connecting to a shim. A shim responds at once unless the host is overloaded.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// So often is one asked that lives: a card that is being written to may hold
-/// it up for many seconds, and who is given up on is killed.
+/// Connection attempts for a shim that is alive. A busy disk can stall it for many seconds, and its
+/// container is killed if all attempts fail.
 const ANSWER_TRIES: usize = 6;
-/// Before it is asked again, where it could not be asked at all.
+/// Delay between connection attempts.
 const ANSWER_PAUSE: Duration = Duration::from_secs(1);
 
 impl Executor {
-    /// Takes over what is there, and says what it found. Called once, before
-    /// anything else.
+    /// Adopts the existing containers and returns their observed states. Must be called once,
+    /// before any other operation.
     pub(crate) async fn adopt(&self) -> Result<Vec<Observation>> {
         let executor = self.clone();
         let folders = crate::threads::unblock(move || executor.read_folders()).await?;
-        // Volumes count their users before anybody may remove one, or take off
-        // one that is a mount.
+        // Register the volumes' users first, so that no volume in use is removed or unmounted.
         for container in &folders {
             self.table().insert(container.clone());
             self.bind_volumes(container);
@@ -41,7 +41,7 @@ impl Executor {
         let mut lives = Vec::new();
         let mut running = Vec::new();
         let mut lost = Vec::new();
-        // All at once: the node is away from its swarm until the last is heard.
+        // Connect concurrently: the node stays out of its swarm until all shims have responded.
         let ask = |container: Arc<Container>| {
             let executor = self.clone();
             crate::threads::spawn(async move {
@@ -102,7 +102,7 @@ impl Executor {
             let id = container.id.clone();
             match task {
                 _ if runs => found.push(self.running(&container)),
-                // The engine has it prepared again, and this is given its files.
+                // The engine will prepare the task again, which restores its secrets and configs.
                 Some(task) if is_new && self.lacks_files(&container) => {
                     found.push(Observation::Preparing {
                         task,
@@ -123,8 +123,8 @@ impl Executor {
         found
     }
 
-    /// Every container that has a record. Folders of none are erased: their
-    /// containers were never finished, or not to their end removed.
+    /// Loads every container that has a record. Directories without a record are deleted: they are
+    /// left from an incomplete creation or removal.
     fn read_folders(&self) -> Result<Vec<Arc<Container>>> {
         let inherited = &self.0.inherited;
         let records =
@@ -152,7 +152,7 @@ impl Executor {
                     continue;
                 }
             };
-            // A power cut may have taken it.
+            // The directory may have been lost in a power failure.
             if let Err(error) = std::fs::create_dir_all(&folder) {
                 log::warn!("{}", disk::failure("mkdir", &folder, &error));
             }
@@ -162,7 +162,7 @@ impl Executor {
         Ok(containers)
     }
 
-    /// The live shim of a container, if there is one.
+    /// Reconnects to a container's shim, if it is alive, and updates the container's state.
     async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, Live)> {
         let id = container.id.as_str();
         let folder = self.shim_folder();
@@ -171,7 +171,7 @@ impl Executor {
             let connected = shim::connect(id, &folder, &container.folder);
             match within(ANSWER_TIMEOUT, connected).await {
                 Some(Ok(shim)) => break shim,
-                // A process that a killed shim left may hold its socket.
+                // The socket may be held open by a process that a killed shim left behind.
                 None => log::warn!("container {id}: its shim does not answer"),
                 Some(Err(error)) if error.kind == Kind::NotFound => {}
                 Some(Err(error)) => log::warn!("container {id}: {error}"),
@@ -190,7 +190,7 @@ impl Executor {
         let group = self.cgroup(&container.life().record);
         let (mark, of) = (self.held_mark(container), container.id.clone());
         let frozen = crate::threads::unblock(move || {
-            // The last agent held it, and nobody else would let it go on.
+            // The previous agent froze the container temporarily, and nothing else would thaw it.
             if mark.exists()
                 && let Err(error) = thaw(&group, &mark)
             {
@@ -206,7 +206,7 @@ impl Executor {
         if !life.state.is_running() || life.state.pid != pid {
             life.state.started(pid, WallTime(shim.started()));
         }
-        // The last agent died before it came to that.
+        // The previous agent died before it could stop the container.
         life.state.cut_off = false;
         life.state.status = match frozen {
             true => Status::Paused,
@@ -219,14 +219,14 @@ impl Executor {
         Some((shim, live))
     }
 
-    /// Brings the state of a container up to date that has no shim. Says
-    /// whether it ran and nobody saw its end.
+    /// Updates the state of a container that has no shim. Returns true if it was running and its
+    /// exit was not recorded.
     async fn settle(&self, container: &Arc<Container>) -> bool {
         let socket = self.shim_folder().join(format!("{}.sock", container.id));
         if let Err(error) = shim::rootfs::Own::of(&container.folder).join() {
             log::error!("container {}: its changes are apart: {error}", container.id);
         }
-        // Something of a run is left, whatever the state says.
+        // A leftover socket means that a run needs cleaning up, regardless of the state.
         let unsettled = socket.exists();
         let folder = container.folder.clone();
         let record = crate::threads::unblock(move || ExitRecord::read(&folder)).await;
@@ -246,7 +246,8 @@ impl Executor {
                     true
                 }
                 _ => {
-                    // A restart that the last agent still owed is told anew.
+                    // A restart that was pending in the previous agent is reported as an exit
+                    // again.
                     if life.state.status == Status::Restarting {
                         life.state.status = Status::Exited;
                     }
@@ -273,10 +274,10 @@ impl Executor {
     }
 }
 
-/// What became of a container, as far as its folder tells.
+/// Reads a container's state from its directory.
 fn read_state(folder: &Path) -> State {
     let read = disk::read_record::<State>(&state_path(folder)).unwrap_or_else(|error| {
-        // A lost state is an end that nobody saw.
+        // Treat an unreadable state as an exit with unknown status.
         log::warn!("{error}");
         let mut state = State {
             status: Status::Exited,
@@ -302,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_folder_tells_of_a_container() {
+    fn reads_the_state_of_new_running_and_corrupt_containers() {
         let folder = std::env::temp_dir().join(format!("skep-adopt-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir_all(&folder).expect("makes");

@@ -1,9 +1,9 @@
-//! Files into and out of a container: `cp`, `export`, stat, and what it changed
-//! as an image's layer.
+//! Copies files into and out of a container: `cp`, `export`, stat, and the container's changes as
+//! an image layer.
 //!
-//! Everything is resolved below the container's root, so a link in it leads
-//! nowhere else; what comes in is unpacked as hostile input. Tar is read and
-//! written on a thread of the blocking pool, a few pieces ahead of the client.
+//! All paths are resolved inside the container's root, so a symlink cannot escape it. Incoming
+//! archives are treated as untrusted. Tar data is read and written on the blocking thread pool, a
+//! few buffers ahead of the client.
 
 use super::Executor;
 use super::changes::is_opaque;
@@ -24,31 +24,32 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Bytes of one piece of a stream, and pieces made ahead of a slow client.
+/// The size of one stream buffer in bytes, and the number of buffers produced ahead of a slow
+/// client.
 const PIECE_BYTES: usize = 64 << 10;
 const PIECES_AHEAD: usize = 4;
-/// Bytes of a refused archive that are still taken, as many as Go's server.
+/// Maximum bytes drained from a rejected upload, the same as in Go's HTTP server.
 const REFUSED_BYTES_MAX: u64 = 256 << 10;
-/// Folders within folders, as many as an image's layer may have: each takes a
-/// descriptor, of which a process often has 1,024, and some of a thread's stack.
+/// Maximum directory depth, the same as for an image layer. Each level uses some stack and a file
+/// descriptor, of which a process often has only 1,024.
 const DEPTH_MAX: usize = 256;
-/// Where overlayfs notes that the rest of something is still in the image: some
-/// kernels are built to do so with renamed folders and files with a new owner.
+/// The overlayfs attributes that mark an entry whose content is still in a lower layer. Some
+/// kernels use them for renamed directories and for files whose owner changed.
 const ELSEWHERE: [&str; 2] = ["trusted.overlay.redirect", "trusted.overlay.metacopy"];
 
-/// What of a file system is packed.
+/// Which part of a file system is archived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Extent {
-    /// All that is seen, also what is mounted in it.
+    /// Everything, including nested mounts.
     Seen,
-    /// Nothing that is mounted in it.
+    /// One file system, without the contents of nested mounts.
     OneDevice,
-    /// An overlay's upper folder, in the words of an image's layer.
+    /// An overlay's upper directory, converted to the image layer format.
     Layer,
 }
 
 impl Executor {
-    /// Something in the container's file system, links not followed.
+    /// Stats a path in the container's file system, without following a final symlink.
     pub(crate) async fn archive_stat(&self, wanted: &str, path: &str) -> Result<PathStat> {
         let container = self.container_with_layers(wanted).await?;
         let (executor, path, wanted) = (self.clone(), path.to_owned(), wanted.to_owned());
@@ -59,7 +60,7 @@ impl Executor {
         .await
     }
 
-    /// A file or folder as a tar stream.
+    /// Returns a file or directory as a tar stream.
     pub(crate) async fn archive_get(
         &self,
         wanted: &str,
@@ -71,7 +72,7 @@ impl Executor {
         crate::threads::unblock(move || {
             let place = executor.place(&container, &path)?;
             let found = stat(&place, &path).map_err(|e| missing(&e, &path, &wanted))?;
-            // The name that clients put their own in the place of.
+            // Clients replace this name with the destination's name.
             let name = match path.ends_with("/.") {
                 true => PathBuf::from("."),
                 false => PathBuf::from(&found.name),
@@ -81,7 +82,7 @@ impl Executor {
         .await
     }
 
-    /// The whole root file system, without what is mounted in it.
+    /// Returns the root file system as a tar stream, without the contents of nested mounts.
     pub(crate) async fn export(&self, wanted: &str) -> Result<ByteStream> {
         let container = self.container_with_layers(wanted).await?;
         let executor = self.clone();
@@ -92,7 +93,7 @@ impl Executor {
         Ok(stream(root, all, PathBuf::new(), Extent::OneDevice))
     }
 
-    /// Unpacks a tar stream into a folder.
+    /// Extracts a tar stream into a directory of the container.
     pub(crate) async fn archive_put(
         &self,
         wanted: &str,
@@ -108,7 +109,7 @@ impl Executor {
             if !place.writable {
                 return Err(Error::forbidden("container rootfs is marked read-only"));
             }
-            // Followed: a link to a folder is a folder to put into.
+            // Follow symlinks: a link to a directory is a valid destination.
             let folder = place
                 .root
                 .open(&place.path, OFlags::PATH)
@@ -125,7 +126,7 @@ impl Executor {
             let mut body = smol::io::BlockOn::new(body);
             let done = put(&mut body);
             if done.is_err() {
-                // A client that is still sending hears the answer only then.
+                // Drain the body, or a client that is still sending would not get the error.
                 let mut rest = io::Read::take(body, REFUSED_BYTES_MAX);
                 let _ = io::copy(&mut rest, &mut io::sink());
             }
@@ -140,8 +141,8 @@ impl Executor {
         Ok(container)
     }
 
-    /// A running container shows its mounts itself; a stopped one's volumes
-    /// are looked up by hand.
+    /// Resolves `path` to a root and a path inside it. A running container's root includes its
+    /// mounts. For a stopped container, a path inside a mount is resolved in the mount's source.
     fn place(&self, container: &Container, path: &str) -> Result<Place> {
         let target = PathBuf::from(clean(path));
         let (runs, mounts, read_only) = {
@@ -181,7 +182,7 @@ impl Executor {
     }
 }
 
-/// Docker's words for something that is not there.
+/// Converts an I/O error, using Docker's message for a missing file.
 fn missing(error: &io::Error, path: &str, container: &str) -> Error {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Error::not_found(format!(
@@ -199,7 +200,7 @@ fn is_link(stat: &Stat) -> bool {
 }
 
 fn stat(place: &Place, asked: &str) -> io::Result<PathStat> {
-    // A slash at the end asks for the folder behind a link.
+    // A trailing slash means that a symlink to a directory is followed.
     let follow = match asked.ends_with('/') || asked.ends_with("/.") {
         true => OFlags::DIRECTORY,
         false => OFlags::NOFOLLOW,
@@ -232,7 +233,7 @@ fn stat(place: &Place, asked: &str) -> io::Result<PathStat> {
     })
 }
 
-/// Packs on a thread; a failure is the stream's last item.
+/// Streams a tar archive that is built on a blocking thread. An error is the stream's last item.
 pub(super) fn stream(root: Root, path: PathBuf, name: PathBuf, extent: Extent) -> ByteStream {
     let (to, from) = bounded(PIECES_AHEAD);
     crate::threads::unblock(move || {
@@ -241,7 +242,7 @@ pub(super) fn stream(root: Root, path: PathBuf, name: PathBuf, extent: Extent) -
             piece: Vec::with_capacity(PIECE_BYTES),
         };
         if let Err(error) = pack(&root, &path, &name, extent, out)
-            // A client that went away needs no reason.
+            // There is no need to report an error to a client that has disconnected.
             && error.kind() != io::ErrorKind::BrokenPipe
         {
             let message = format!("{}: {error}", path.display());
@@ -252,7 +253,7 @@ pub(super) fn stream(root: Root, path: PathBuf, name: PathBuf, extent: Extent) -
     Box::pin(from)
 }
 
-/// A writer into a channel of pieces.
+/// A writer that sends fixed-size buffers to a channel.
 struct Pieces {
     to: Sender<Result<Vec<u8>>>,
     piece: Vec<u8>,
@@ -282,9 +283,9 @@ impl Write for Pieces {
 
 struct Packer {
     tar: tar::Builder<Pieces>,
-    /// (device, inode) → the name under which it is in the archive.
+    /// The first archive name of each hard-linked file, by device and inode.
     links: HashMap<(u64, u64), PathBuf>,
-    /// Stay on the file system of the start.
+    /// If set, directories on other devices are not descended into.
     device: Option<u64>,
     is_layer: bool,
 }
@@ -321,8 +322,8 @@ impl Packer {
         as_name: &Path,
         depth: usize,
     ) -> io::Result<()> {
-        // One look and one thing: a container that runs may put a device or a
-        // pipe in a file's place, which to open would do harm or never end.
+        // Look the name up only once. A running container could swap the file for a device or FIFO,
+        // and opening that could have side effects or block forever.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let found = rustix::fs::openat(folder, name, flags, Mode::empty())?;
         let stat = rustix::fs::fstat(&found)?;
@@ -356,8 +357,8 @@ impl Packer {
                 let fd = open(OFlags::RDONLY)?;
                 let attributes = attributes(fd.as_fd(), self.is_layer)?;
                 let size = u64::try_from(stat.st_size).unwrap_or(0);
-                // A file that shrinks on the way is filled up; one that grows
-                // is cut: its header is already out.
+                // The header has the size already, so pad a file that shrinks and truncate one that
+                // grows.
                 let bytes = io::Read::take(
                     io::Read::chain(std::fs::File::from(fd), io::repeat(0)),
                     size,
@@ -369,22 +370,22 @@ impl Packer {
                 let target = Path::new(OsStr::from_bytes(target.as_bytes()));
                 self.put(header, as_name, Some(target), Vec::new(), io::empty())
             }
-            // A socket means nothing outside; tar has no word for it.
+            // Tar cannot represent sockets, and they are useless outside the container.
             rustix::fs::FileType::Socket => Ok(()),
             _ => self.put(header, as_name, None, Vec::new(), io::empty()),
         }
     }
 
-    /// An empty file, whose name says what a layer hides of those below.
+    /// Appends a whiteout: an empty file whose name hides content of lower layers.
     fn mark(&mut self, stat: &Stat, name: &Path) -> io::Result<()> {
         let mut header = header(stat)?;
         header.set_entry_type(tar::EntryType::Regular);
         self.put(header, name, None, Vec::new(), io::empty())
     }
 
-    /// One entry, its name as it is: clients find their part of it by its
-    /// first letters, so `./` and `/` stay. What does not fit the header goes
-    /// before it, with the attributes: readers know one such record only.
+    /// Appends one entry with its name unchanged. Clients match entries by prefix, so `./` and `/`
+    /// must be kept. Names too long for the header go into the same PAX record as the attributes,
+    /// because readers accept only one such record per entry.
     fn put(
         &mut self,
         mut header: tar::Header,
@@ -446,12 +447,12 @@ impl Packer {
                 names.push(name);
             }
         }
-        // The same container gives the same archive.
+        // Sort, so that the archive is deterministic.
         names.sort();
         for name in names {
             let inner = as_name.join(OsStr::from_bytes(name.to_bytes()));
             match self.entry(folder.as_fd(), &name, &inner, depth + 1) {
-                // It went away meanwhile, as files in /proc and /tmp do.
+                // The file was deleted in the meantime, as is common in /proc and /tmp.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 other => other?,
             }
@@ -460,7 +461,7 @@ impl Packer {
     }
 }
 
-/// Puts as much into a header's field as it takes; whether that is all.
+/// Copies as much of `bytes` as fits into a header field. Returns whether all of it fit.
 fn fill(field: &mut [u8], bytes: &[u8]) -> bool {
     field.fill(0);
     for (to, from) in field.iter_mut().zip(bytes) {
@@ -469,13 +470,13 @@ fn fill(field: &mut [u8], bytes: &[u8]) -> bool {
     bytes.len() <= field.len()
 }
 
-/// Overlay's mark for something of the image that is gone.
+/// Returns whether `stat` is an overlayfs whiteout, which marks a deleted file.
 fn is_whiteout(stat: &Stat) -> bool {
     let kind = rustix::fs::FileType::from_raw_mode(stat.st_mode);
     kind == rustix::fs::FileType::CharacterDevice && stat.st_rdev == 0
 }
 
-/// File capabilities and the like, as pax records.
+/// Returns a file's capabilities and `user.*` extended attributes as PAX records.
 fn attributes(fd: BorrowedFd<'_>, is_layer: bool) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut names = vec![0; 4096];
     let length = rustix::fs::flistxattr(fd, &mut names[..]).unwrap_or(0);

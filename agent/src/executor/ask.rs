@@ -1,4 +1,4 @@
-//! What the executor asks of other nodes, by whoever reaches them.
+//! Requests from the executor to other nodes. The swarm module sends them.
 
 use super::files::Content;
 use crate::error::Result;
@@ -8,25 +8,25 @@ use skep_images::registry::Transfer;
 use skep_images::{Digest, Platform};
 use smol::channel::Sender;
 
-/// A question, and where its answer goes.
+/// A request and the channel for its response.
 pub(crate) enum Ask {
-    /// For a secret or config, of a manager.
+    /// Fetches a secret or config from a manager.
     File {
         file: FileId,
         answer: Sender<Result<Content>>,
     },
-    /// For an image that is not here, of whoever has it.
+    /// Fetches a missing image from any node that has it.
     Image {
         name: String,
-        /// `None`: this machine's.
+        /// `None` means this host's platform.
         platform: Option<Platform>,
         answer: Sender<Came>,
     },
-    /// Whether an image, by what its tags point to, is to stay here although
-    /// nothing here uses it.
+    /// Queries whether this node must keep an image that it does not use itself. `image` is the
+    /// digest that the image's tags point to.
     Missed { image: Digest, answer: Sender<bool> },
-    /// What to do for an image that only a registry has, of the leader, if there is
-    /// one; it hears how this node stands with it.
+    /// Reports this node's pull status for an image that only a registry has, and gets the leader's
+    /// decision on what to do, if there is a leader.
     Turn {
         image: String,
         said: Said,
@@ -34,13 +34,13 @@ pub(crate) enum Ask {
     },
 }
 
-/// How an image comes.
+/// A progress update or the result of an image fetch.
 #[derive(Clone, Debug)]
 pub(crate) enum Came {
-    /// For people.
+    /// A human-readable status message.
     Says(String),
-    /// How far a layer is.
+    /// The download progress of a layer.
     Moves(Transfer),
-    /// It is in the store, or why it is not.
+    /// The final result. On success, the image is in the store.
     Whole(Result<()>),
 }

@@ -1,5 +1,5 @@
-//! What a container changed of its image: its overlay's upper folder read
-//! against the layers below.
+//! Lists a container's file system changes by comparing its overlay upper directory with the
+//! image's layers.
 
 use super::Executor;
 use super::rootfs::{self, Root};
@@ -11,10 +11,10 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Entries listed at most.
+/// Maximum number of changes to list.
 const CHANGES_MAX: usize = 1_000_000;
 
-/// Places that the runtime makes for its own mounts; nobody changed them.
+/// Mount points that the runtime creates. They do not count as changes.
 const MOUNT_PLACES: [&str; 11] = [
     "/.dockerenv",
     "/dev",
@@ -30,7 +30,7 @@ const MOUNT_PLACES: [&str; 11] = [
 ];
 
 impl Executor {
-    /// What differs from the image, by path.
+    /// Returns the paths that differ from the image, sorted by path.
     pub(crate) async fn changes(&self, wanted: &str) -> Result<Vec<Change>> {
         let container = self.find(wanted)?;
         self.know_layers(&container).await?;
@@ -55,14 +55,14 @@ impl Executor {
     }
 }
 
-/// Overlay's mark for a folder that replaced the image's.
+/// Returns whether `folder` is an overlayfs opaque directory, which replaces the image's directory.
 pub(super) fn is_opaque(folder: &Path) -> bool {
     let mut value = [0; 1];
     rustix::fs::lgetxattr(folder, "trusted.overlay.opaque", &mut value[..]).is_ok()
         && value == *b"y"
 }
 
-/// What an opaque folder hides of the image's.
+/// Records as deleted the image's entries that an opaque directory hides.
 fn hidden(folder: &Path, below: &Root, relative: &Path, changes: &mut Vec<Change>) {
     let old = below.folder(relative);
     let entries = old.and_then(|old| fs::read_dir(old.path()).ok());
@@ -79,7 +79,7 @@ fn hidden(folder: &Path, below: &Root, relative: &Path, changes: &mut Vec<Change
 
 fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
-    // Folders that overlay copied up, perhaps only for a mount's place.
+    // Directories that overlayfs copied up, perhaps only to create a mount point.
     let mut doubtful = Vec::new();
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
@@ -102,7 +102,7 @@ fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
             if is_place {
                 continue;
             }
-            // Overlay's mark for something of the image that is gone.
+            // An overlayfs whiteout marks a file that was deleted from the image.
             let whiteout = meta.file_type().is_char_device() && meta.rdev() == 0;
             let kind = match (whiteout, &existed) {
                 (true, Some(_)) => ChangeKind::Deleted,
@@ -125,7 +125,7 @@ fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
         }
     }
     changes.sort_by(|one, other| one.path.cmp(&other.path));
-    // Deepest first: a folder counts only for what changed in it.
+    // Deepest first: such a directory counts only if something inside it changed.
     doubtful.sort_by(|one, other| other.cmp(one));
     for folder in doubtful {
         let inside = format!("{folder}/");
@@ -144,9 +144,9 @@ fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
 mod tests {
     use super::*;
 
-    /// Needs root: only it may set overlay's marks.
+    /// Needs root to set overlayfs attributes.
     #[test]
-    fn a_folder_that_was_replaced_shows_what_is_gone() {
+    fn an_opaque_directory_lists_hidden_files_as_deleted() {
         crate::require_root();
         let base = std::env::temp_dir().join(format!("skep-changes-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);

@@ -1,8 +1,8 @@
-//! An image of what a container changed.
+//! `commit`: creates an image from a container's changes.
 //!
-//! Its files go to the image store as they are read, and nothing of them is on
-//! the disk in between. A container that is paused for it goes on as soon as they
-//! are read: to unpack and keep them takes a card much longer.
+//! Files are streamed to the image store without a temporary copy on disk. A container that is
+//! paused for the commit resumes as soon as its files are read, because unpacking and storing them
+//! takes much longer on a slow disk.
 
 use super::archive::{Extent, stream};
 use super::container::Container;
@@ -20,13 +20,13 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// How the labels begin that say whose task a container is. Those that its image
-/// will have are nobody's.
+/// Prefix of the labels that tie a container to a swarm task. They are removed from the image,
+/// whose containers will not belong to that task.
 const TASK_LABELS: &str = "com.docker.swarm.";
 
 impl Executor {
-    /// Makes an image of what a container changed, on top of its own image; its id.
-    /// `config` is what it says otherwise than the container.
+    /// Creates an image from a container's changes on top of its own image, and returns the image
+    /// ID. `config` overrides the container's configuration.
     pub(crate) async fn commit(
         &self,
         wanted: &str,
@@ -57,7 +57,7 @@ impl Executor {
         let is_held = pause
             && match self.hold(&container).await {
                 Ok(()) => true,
-                // It does not run, or is paused already.
+                // The container is not running, or is already paused.
                 Err(error) if matches!(error.kind, Kind::Conflict | Kind::NotFound) => false,
                 Err(error) => return Err(error),
             };
@@ -75,7 +75,7 @@ impl Executor {
             Ok::<_, Error>(images.commit(layer, &below, config, &options)?.to_string())
         });
         let going_on = async {
-            // Nothing is ever sent: it ends with the last byte, or without one.
+            // Nothing is sent: the channel closes after the last byte is read, or on failure.
             let _ = is_read.recv().await;
             if is_held && let Err(error) = self.go_on(&container).await {
                 log::warn!("container {} after its commit: {error}", container.id);
@@ -97,11 +97,11 @@ impl Executor {
     }
 }
 
-/// A layer's tar on its way into the image store.
+/// A reader that streams a layer's tar archive into the image store.
 struct Layer {
     pieces: ByteStream,
     piece: io::Cursor<Vec<u8>>,
-    /// Until all is read.
+    /// Dropped when the whole archive has been read.
     reading: Option<Sender<()>>,
     of: Arc<Container>,
 }
@@ -114,7 +114,7 @@ impl Read for Layer {
                 return Ok(count);
             }
             let piece = smol::future::block_on(self.pieces.next());
-            // Some of its files may be gone already.
+            // If the container is being removed, some of its files may be missing.
             let status = self.of.life().state.status;
             if matches!(status, Status::Removing | Status::Dead) {
                 return Err(io::Error::other("the container was removed meanwhile"));
@@ -163,9 +163,9 @@ mod tests {
         Ok(told)
     }
 
-    /// Needs root: only it may set overlay's marks.
+    /// Needs root to set overlayfs attributes.
     #[test]
-    fn overlays_marks_are_told_as_a_layers() {
+    fn overlay_markers_become_layer_whiteouts() {
         crate::require_root();
         let base = std::env::temp_dir().join(format!("skep-commit-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
@@ -174,7 +174,7 @@ mod tests {
         fs::hard_link(base.join("new/a"), base.join("new/b")).expect("links");
         let device = FileType::CharacterDevice;
         rustix::fs::mknodat(CWD, base.join("gone"), device, Mode::empty(), 0).expect("marks");
-        // Overlayfs has one inode for all of them.
+        // Overlayfs uses one inode for all whiteouts.
         fs::hard_link(base.join("gone"), base.join("new/gone")).expect("links");
         let note = |name: &str, value: &[u8]| {
             rustix::fs::lsetxattr(base.join("new"), name, value, XattrFlags::empty())

@@ -1,5 +1,5 @@
-//! One container in memory: its record and state, who waits for it, and the
-//! lock that keeps operations on it serial.
+//! The in-memory representation of a container: its record, its state, its waiters, and the locks
+//! that serialize operations on it.
 
 use super::record::{Record, State};
 use crate::backend::{AttachOptions, Attached, ContainerExit, Health};
@@ -12,55 +12,57 @@ use smol::channel::{Receiver, Sender, bounded};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Who starts a container.
+/// The initiator of a container start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     User,
-    /// Its restart policy.
+    /// The container's restart policy.
     Policy,
-    /// The engine, as a service's task.
+    /// The engine, for a service's task.
     Engine,
 }
 
-/// Clients that wait at a container for its start, attached; as many as the
-/// shim takes over.
+/// Maximum number of clients that can attach before the container starts. It matches the number
+/// that the shim accepts.
 pub(super) const WAITING_CLIENTS_MAX: usize = 32;
 
 pub(super) struct Container {
     pub(super) id: ContainerId,
     pub(super) folder: PathBuf,
-    /// Held by whoever starts, stops, renames, updates or removes it.
+    /// Held while starting, stopping, renaming, updating or removing the container.
     pub(super) serial: smol::lock::Mutex<()>,
-    /// Held while what only a run needs is given back: a new run and the
-    /// removal wait for it, the engine need not. And from a start until it is
-    /// told: its end waits for that. And by who looks into a stopped one, whose
-    /// folders a start would mount once more.
+    /// Held in three cases:
+    /// - While a run's resources are released. A new run and the removal wait for that, but the
+    ///   engine does not.
+    /// - From a start until it is reported, so that the exit is handled afterwards.
+    /// - While a stopped container's file system is accessed, because a start would mount its
+    ///   directories a second time.
     pub(super) release: Arc<smol::lock::Mutex<()>>,
-    /// Held while the state is written: who writes at the same time takes the
-    /// other's half-written file for its own.
+    /// Held while the state is written, because concurrent writers would share one temporary file.
     saving: Mutex<()>,
     life: Mutex<Life>,
 }
 
-/// What changes. Never held across an await.
+/// A container's mutable state. Its lock must never be held across an await.
 #[derive(Default)]
 pub(super) struct Life {
     pub(super) record: Record,
     pub(super) state: State,
-    /// The state as it is on disk, where none is a pristine one: an equal one
-    /// is not written again.
+    /// The state as stored on disk, used to skip redundant writes. A missing file counts as the
+    /// default state.
     saved: State,
     pub(super) shim: Option<Shim>,
-    /// Of the last start; addresses are empty when it does not run.
+    /// The network sandbox of the last start. Its addresses are empty while the container is not
+    /// running.
     pub(super) sandbox: Sandbox,
-    /// Layer folders, lowest first, once they are known.
+    /// The layer directories, lowest first, once they are known.
     pub(super) layers: Vec<PathBuf>,
     pub(super) waiting: Vec<WaitingClient>,
     /// `None` without a health check.
     pub(super) health: Option<Health>,
-    /// A user restarts it: the exit on the way is not the end.
+    /// A user is restarting the container, so the next exit is not final.
     pub(super) stays: bool,
-    /// A start is under way: the volumes that it has mounted are in use.
+    /// A start is in progress, so the volumes that it has mounted are in use.
     pub(super) starts: bool,
     exits: Vec<Sender<ContainerExit>>,
     removals: Vec<Sender<ContainerExit>>,
@@ -98,24 +100,24 @@ impl Container {
         self.life().record.name.clone()
     }
 
-    /// Resolves at the next exit.
+    /// Returns a channel that receives the next exit.
     pub(super) fn next_exit(&self) -> Receiver<ContainerExit> {
         let (to, from) = bounded(1);
         wait_in(&mut self.life().exits, to);
         from
     }
 
-    /// Resolves when the container is gone.
+    /// Returns a channel that receives a message when the container is removed.
     pub(super) fn removal(&self) -> Receiver<ContainerExit> {
         let (to, from) = bounded(1);
         wait_in(&mut self.life().removals, to);
         from
     }
 
-    /// Tells everybody who waits for the exit.
+    /// Notifies all clients that wait for the exit.
     pub(super) fn tell_exit(&self, exit: &ContainerExit) {
         for waiter in std::mem::take(&mut self.life().exits) {
-            // A waiter that went away needs no answer.
+            // The waiter may have disconnected.
             let _ = waiter.try_send(exit.clone());
         }
     }
@@ -128,8 +130,7 @@ impl Container {
                 error: None,
             };
             let mut waiters = std::mem::take(&mut life.removals);
-            // It never started and never will: whoever waited for its exit
-            // learns of the removal.
+            // The container will never exit now, so also notify the clients that wait for an exit.
             waiters.append(&mut life.exits);
             (waiters, exit)
         };
@@ -153,9 +154,8 @@ impl Container {
         Ok(())
     }
 
-    /// Writes that it runs, where anything but its root's being there must
-    /// tell so after a crash: of a first run that does (see
-    /// [`crate::shim::rootfs::ever_mounted`]).
+    /// Saves the running state. Skips the write for a first run that needs no fsync, because after
+    /// a crash the root file system shows that it ran (see [`crate::shim::rootfs::ever_mounted`]).
     pub(super) fn save_started(&self, durability: Durability) -> Result<()> {
         let is_first = self.life().saved == State::default();
         match is_first && durability == Durability::Cached {
@@ -164,36 +164,38 @@ impl Container {
         }
     }
 
-    /// The same where a failure (a full disk) must not stop what goes on.
+    /// Saves the state without fsync and only logs a failure, for operations that a full disk must
+    /// not stop.
     pub(super) fn save_state_or_log(&self) {
         if let Err(error) = self.save_state(Durability::Cached) {
             log::error!("container {}: its state is not kept: {error}", self.id);
         }
     }
 
-    /// The same without holding up the agent's other futures.
+    /// Runs `save_state_or_log` on a blocking thread.
     pub(super) async fn keep_state(self: &Arc<Self>) {
         let of = self.clone();
         crate::threads::unblock(move || of.save_state_or_log()).await;
     }
 }
 
-/// Whoever went away makes room: a container that runs for months is asked
-/// for its end again and again.
+/// Adds a waiter and drops disconnected ones, which would otherwise accumulate on a long-running
+/// container.
 fn wait_in(waiters: &mut Vec<Sender<ContainerExit>>, one: Sender<ContainerExit>) {
     waiters.retain(|waiter| !waiter.is_closed());
     waiters.push(one);
 }
 
 impl Life {
-    /// Nobody was told of it before it was durable, or it may as well be lost.
+    /// Returns the durability that writes for this container need.
     pub(super) fn durability(&self) -> Durability {
         durability(&self.record)
     }
 }
 
-/// A user was told of a standalone container that stays; the engine knows of
-/// a task's, and one that removes itself would be gone after a reboot anyway.
+/// Returns `Synced` for a persistent standalone container, because the user was promised that it
+/// exists. A task's container is tracked by the engine, and an auto-remove container would be gone
+/// after a reboot anyway.
 pub(super) fn durability(record: &Record) -> Durability {
     match record.task.is_some() || record.create.host.auto_remove {
         true => Durability::Cached,
@@ -210,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_saves_at_the_same_time_writes_the_state_whole() {
+    fn concurrent_saves_leave_an_intact_state_file() {
         let folder = std::env::temp_dir().join(format!("skep-state-{}", std::process::id()));
         std::fs::create_dir_all(&folder).expect("makes");
         let container = Container::new(folder.clone(), Record::default(), State::default());

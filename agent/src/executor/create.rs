@@ -1,5 +1,5 @@
-//! Making a container: everything but its process. After a failure nothing of
-//! it is left but images and volumes that the user named.
+//! Creates containers, without starting them. A failed creation leaves nothing behind except images
+//! and named volumes.
 
 use super::Executor;
 use super::container::{Container, durability};
@@ -15,23 +15,23 @@ use skep_control::model::{ContainerCreate, PortConfig, TaskId};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What one creation is about.
+/// A request to create a container.
 pub(super) struct Order {
-    /// Empty: one is invented.
+    /// If empty, a name is generated.
     pub(super) name: String,
     pub(super) create: ContainerCreate,
     pub(super) platform: Option<String>,
     pub(super) task: Option<TaskId>,
     /// Ports that the task publishes on this node.
     pub(super) host_ports: Vec<PortConfig>,
-    /// Its secrets and configs.
+    /// The task's secrets and configs.
     pub(super) files: Vec<Filled>,
-    /// Its service is fenced.
+    /// Whether the task's service is fenced.
     pub(super) is_fenced: bool,
 }
 
 impl Executor {
-    /// Makes a container. An empty name is invented.
+    /// Creates a standalone container. If `name` is empty, one is generated.
     pub(crate) async fn create(
         &self,
         name: &str,
@@ -52,7 +52,7 @@ impl Executor {
 
     pub(super) async fn make(&self, order: Order) -> Result<Arc<Container>> {
         let id = random_id()?;
-        // The name first: of two creations at once one must lose early.
+        // Reserve the name first, so that one of two conflicting creations fails early.
         let mut seed = id.bytes().cycle();
         let random =
             move || (0..4).fold(0, |word, _| word << 8 | u32::from(seed.next().unwrap_or(0)));
@@ -69,7 +69,7 @@ impl Executor {
         let (asked, wanted) = (&create.config.image, order.platform.as_deref());
         let found = self.resolve_image(asked, wanted, order.task.as_ref()).await;
         let (image, hold) = match (found, &order.task) {
-            // No node has it, or none is there.
+            // No node has the image, or none is reachable.
             (Err(absent), Some(task))
                 if matches!(absent.kind, Kind::NotFound | Kind::Unavailable)
                     && !self.is_overtaken(task) =>
@@ -127,7 +127,7 @@ impl Executor {
         Ok(container)
     }
 
-    /// Erases what a failed creation left.
+    /// Cleans up after a failed creation.
     async fn unmake(&self, id: &str, name: &str) {
         self.table().release(name, id);
         let (executor, id) = (self.clone(), id.to_owned());
@@ -158,11 +158,11 @@ impl Executor {
     fn persist(&self, folder: &Path, record: &Record, layers: &[PathBuf]) -> Result<()> {
         std::fs::create_dir(folder).map_err(|e| disk::failure("mkdir", folder, &e))?;
         make_upper(folder, layers)?;
-        // Folders that a power cut takes are made again: the record counts.
+        // Only the record must be durable: directories lost in a power failure are recreated.
         self.0.ledger.put(record, durability(record))
     }
 
-    /// Fills in what depends on this node and this container.
+    /// Fills in the settings that depend on this node and the container's ID.
     fn fill(&self, id: &str, create: &mut ContainerCreate) -> Result<()> {
         for mode in [
             &mut create.host.network_mode,
@@ -177,7 +177,7 @@ impl Executor {
         let shares_names = create.host.network_mode == "host" || create.host.uts_mode == "host";
         let lender = create.host.network_mode.strip_prefix("container:");
         if let (Some(lender), false) = (lender, shares_names) {
-            // It has the lender's hosts file, too, which knows no other name.
+            // The container also shares the other one's hosts file, which has only that host name.
             let lender = self.find_other(lender)?;
             let life = lender.life();
             let config = &life.record.create.config;
@@ -197,7 +197,7 @@ impl Executor {
     }
 }
 
-/// What can be told to be wrong before anything is made.
+/// Validates the request before anything is written to disk.
 fn check(create: &ContainerCreate) -> Result<()> {
     if !create.config.stop_signal.is_empty() {
         signal::parse(&create.config.stop_signal)?;
@@ -214,7 +214,7 @@ fn check(create: &ContainerCreate) -> Result<()> {
     super::mounts::parse(create).map(drop)
 }
 
-/// `linux`, or with the architecture where it is not this node's.
+/// Returns `linux`, or the full platform if the image's architecture is not this node's.
 fn platform(image: &skep_images::Platform) -> String {
     match image.architecture == skep_images::Platform::host().architecture {
         true => "linux".into(),

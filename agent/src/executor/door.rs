@@ -1,10 +1,11 @@
-//! The API's socket as containers have it. A mount stays with the socket that it
-//! was made of, and the agent's own end with the agent: a container that mounts
-//! one of those gets this one in its place.
+//! A stable API socket for containers that bind-mount the agent's socket.
 //!
-//! Invariant: it is the same for as long as any container has it. Their shims
-//! keep it open, and the next agent has it back from them; who connects in the
-//! meantime waits.
+//! A bind mount pins an inode, and the agent recreates its sockets on every start, so such
+//! containers get this socket instead.
+//!
+//! Invariant: the socket stays the same for as long as any container has it mounted. The
+//! containers' shims keep it open, and the next agent retrieves it from them. Connections made in
+//! between wait in the listen backlog.
 
 use super::random_id;
 use crate::disk::failure;
@@ -17,8 +18,8 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-/// How its file's name begins, and no `--host`'s. The rest is chance: a socket's
-/// file is known by the name, so no two sockets may ever have the same.
+/// File name prefix of the socket, distinct from any `--host` socket. A random suffix follows. A
+/// socket's file is identified by name, so names must never be reused.
 const NAME: &str = ".api-";
 
 pub(crate) struct Door {
@@ -29,12 +30,13 @@ pub(crate) struct Door {
 }
 
 impl Door {
-    /// Finds it, or makes it, to be used by whoever may use `own`, the agent's
-    /// sockets. Also gives all that containers may have mounted, to be served: it
-    /// alone, unless an agent before did not get it back. Blocks for a moment.
+    /// Retrieves the socket from the shims or creates it, with the same owner and mode as the
+    /// agent's sockets `own`. Also returns all listeners that containers may have mounted, which
+    /// the caller must serve. There is more than one only if an earlier agent failed to retrieve
+    /// the socket. Blocks briefly.
     ///
     /// # Errors
-    /// Also where no agent would ever get it back (Linux before 5.6).
+    /// Also fails if a later agent could not retrieve the socket (Linux before 5.6).
     pub(crate) fn open(run_dir: &Path, own: &[PathBuf]) -> Result<(Self, Vec<UnixListener>)> {
         let mut all = shim::held_listeners(&run_dir.join("shim"));
         if !all.iter().any(|listener| file_of(listener).is_some()) {
@@ -61,8 +63,9 @@ impl Door {
         Ok((door, all))
     }
 
-    /// What is mounted where `source` was asked for. An agent that stops has taken
-    /// its own sockets away, and may still start containers.
+    /// Returns the stable socket's path if `source` is one of the agent's sockets, or else
+    /// `source`. Also compares paths, because a stopping agent has removed its sockets but may
+    /// still start containers.
     pub(super) fn instead_of(&self, source: PathBuf) -> PathBuf {
         let about = fs::metadata(&source).ok();
         let place = about.map(|about| (about.dev(), about.ino()));
@@ -75,21 +78,22 @@ impl Door {
         }
     }
 
-    /// What the shim of a container with these mounts has to keep open.
+    /// Returns the listener that the container's shim must keep open, if `mounts` include the
+    /// socket.
     pub(super) fn held_for(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
         let is_mounted = mounts.iter().any(|mount| mount.source == self.path);
         is_mounted.then(|| self.listener.try_clone().ok()).flatten()
     }
 }
 
-/// Its file, if that is still there.
+/// Returns the listener's path, if the file still exists.
 fn file_of(listener: &UnixListener) -> Option<PathBuf> {
     let address = listener.local_addr().ok()?;
     let path = address.as_pathname()?;
     path.exists().then(|| path.to_owned())
 }
 
-/// A new one. The files of those that no container has any more go.
+/// Binds a new socket, and removes the files of old ones that no container uses any more.
 fn bind(run_dir: &Path) -> Result<UnixListener> {
     for entry in fs::read_dir(run_dir).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(NAME) {
@@ -106,7 +110,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn who_mounts_the_agents_socket_gets_the_one_that_stays() {
+    fn mounting_the_agents_socket_yields_the_stable_socket() {
         let folder = std::env::temp_dir().join(format!("skep-door-{}", std::process::id()));
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).expect("makes");
@@ -129,7 +133,7 @@ mod tests {
         assert!(door.held_for(&[mount(&folder), mount(&path)]).is_some());
         assert!(door.held_for(&[mount(&folder)]).is_none());
 
-        // No container had it.
+        // No container held the socket, so a new one replaces it.
         let next = open().0;
         fs::remove_file(&own).expect("removes");
         let after = next.instead_of(own);

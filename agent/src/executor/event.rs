@@ -1,5 +1,4 @@
-//! Docker's events of containers, and of the networks and volumes that
-//! containers touch.
+//! Publishes Docker events for containers, and for the networks and volumes that they use.
 
 use super::container::Container;
 use super::{Executor, now};
@@ -7,7 +6,8 @@ use crate::backend::{Event, EventKind};
 use skep_control::model::Labels;
 
 impl Executor {
-    /// `action` happened to a container; `more` joins its labels, image and name.
+    /// Publishes a container event. Its attributes are the container's labels, image and name, plus
+    /// `more`.
     pub(super) fn tell(&self, container: &Container, action: &str, more: &[(&str, String)]) {
         let mut attributes = {
             let life = container.life();
@@ -27,7 +27,7 @@ impl Executor {
         );
     }
 
-    /// Each network of a container: `connect` or `disconnect`.
+    /// Publishes a `connect` or `disconnect` event for each network of a container.
     pub(super) fn tell_networks(&self, container: &Container, action: &str) {
         let endpoints: Vec<(String, String)> = container
             .life()
@@ -51,7 +51,7 @@ impl Executor {
         }
     }
 
-    /// Each volume of a container: `mount` or `unmount`.
+    /// Publishes a `mount` or `unmount` event for each volume of a container.
     pub(super) fn tell_volumes(&self, container: &Container, action: &str) {
         let mounts = container.life().record.mounts.clone();
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {

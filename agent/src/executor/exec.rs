@@ -1,4 +1,4 @@
-//! Further commands in running containers: prepared, started, asked about.
+//! `exec`: creates, starts and inspects additional processes in running containers.
 
 use super::Executor;
 use super::stdio;
@@ -16,26 +16,27 @@ use std::time::{Duration, Instant};
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_POLL: Duration = Duration::from_millis(5);
 
-/// Sessions remembered: health probes and scripts make many, and their exit
-/// codes are asked for soon or never. Some 300 bytes each.
+/// Maximum number of exec sessions to keep, at about 300 bytes each. Health checks and scripts
+/// create many, and their exit codes are read soon or never.
 const SESSIONS_MAX: usize = 1024;
 
 /// Exit code of a command that the runtime could not start.
 const NOT_STARTED: i64 = 126;
-/// The shim's code for a command that is not there.
+/// The shim's exit code for a command that does not exist.
 const NOT_FOUND: i32 = 127;
 
 #[derive(Default)]
 pub(super) struct Execs {
     sessions: BTreeMap<String, Session>,
-    /// Grows with every session: the oldest are forgotten first.
+    /// The number of sessions created so far. It orders sessions, so that the oldest is evicted
+    /// first.
     count: u64,
 }
 
 struct Session {
     exec: Exec,
     age: u64,
-    /// Which start has it; none may have two.
+    /// Whether a start has claimed the session. A session can be started only once.
     started: bool,
 }
 
@@ -73,7 +74,7 @@ impl Executor {
         self.0.execs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prepares a command.
+    /// Creates an exec session and returns its ID.
     pub(crate) async fn exec_create(&self, wanted: &str, config: ExecConfig) -> Result<String> {
         let container = self.find(wanted)?;
         container.life().state.check_exec(container.id.as_str())?;
@@ -99,7 +100,7 @@ impl Executor {
         Ok(id)
     }
 
-    /// Starts a prepared command.
+    /// Starts an exec session.
     pub(crate) async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<Attached> {
         let prepared = {
             let mut execs = self.execs();
@@ -119,7 +120,7 @@ impl Executor {
         if begun.is_err() {
             let mut execs = self.execs();
             let session = execs.get(exec)?;
-            // What failed for the container's sake may be tried again.
+            // A start that failed because of the container's state may be retried.
             if session.exec.exit_code.is_none() {
                 session.started = false;
             }
@@ -136,7 +137,7 @@ impl Executor {
         let started = match shim.exec(describe(prepared, start)).await {
             Ok(started) => started,
             Err(failure) => {
-                // As dockerd: only a command that is not there has its own.
+                // As in dockerd, only a missing command has its own exit code.
                 let code = match failure.exit_code {
                     NOT_FOUND => i64::from(NOT_FOUND),
                     _ => NOT_STARTED,
@@ -162,7 +163,8 @@ impl Executor {
         })
     }
 
-    /// Waits for a command's end in the background. Dropping `known` tells it.
+    /// Waits in the background for the command to exit. Drops `known` once the exit code is
+    /// recorded.
     fn watch_exec(&self, shim: Shim, exec: String, of: ContainerId, known: Sender<()>) {
         let executor = self.clone();
         crate::threads::spawn(async move {
@@ -212,7 +214,7 @@ impl Executor {
         Ok(self.execs().get(exec)?.exec.clone())
     }
 
-    /// Commands that run in a container now.
+    /// Returns the IDs of the exec sessions that are running in a container.
     pub(super) fn execs_of(&self, container: &ContainerId) -> Vec<String> {
         let execs = self.execs();
         let sessions = execs.sessions.values();
@@ -222,7 +224,7 @@ impl Executor {
             .collect()
     }
 
-    /// Forgets the sessions of a container that is gone.
+    /// Drops the sessions of a removed container.
     pub(super) fn forget_execs(&self, container: &ContainerId) {
         self.execs()
             .sessions
@@ -252,10 +254,10 @@ fn describe(exec: &Exec, start: ExecStart) -> ExecSpec {
     }
 }
 
-/// The output ends only when the exit code can be asked for.
+/// Delays the end of the output stream until the exit code is available.
 fn until_known(attached: Attached, ended: Receiver<()>) -> Attached {
     let last = stream::once_future(async move {
-        // Nothing is ever sent: the channel closes at the end.
+        // Nothing is sent: the channel closes when the command has exited.
         let _ = ended.recv().await;
         stream::empty()
     })
