@@ -1,7 +1,7 @@
-//! A node: an agent in a network namespace, with folders and a cgroup its own.
+//! A test node: an agent in a network namespace, with its own directories and cgroup.
 //!
-//! Invariant: dropping it ends every process, mount, cgroup and namespace it
-//! brought about; when the test panics, the end of the agent's log is printed.
+//! Invariant: dropping a node removes every process, mount, cgroup and namespace that it created.
+//! If the test panics, the end of the agent's log is printed.
 
 use crate::beside::Beside;
 use crate::lan::{Lan, Place, inside};
@@ -18,33 +18,33 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A load of a large image takes this long at most. Seconds.
+/// Timeout for loading a large image.
 const LOAD_PATIENCE: Duration = Duration::from_secs(180);
-/// How much of an agent's log a failing test prints.
+/// Number of agent log lines that a failing test prints.
 const LOG_LINES_SHOWN: usize = 60;
 
-/// Who speaks for the test: the two must be interchangeable.
+/// The CLI that a test uses. The two must be interchangeable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Client {
     /// The unmodified docker client.
     Docker,
-    /// skep's own.
+    /// skep's own client.
     Skep,
 }
 
 impl Client {
-    /// Both, for tests that tell one story twice.
+    /// Both clients, for tests that run a scenario with each.
     pub const BOTH: [Self; 2] = [Self::Docker, Self::Skep];
 }
 
-/// An answer of the API.
+/// An API response.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// HTTP status.
     pub status: u16,
-    /// The body, null when it is no JSON.
+    /// The parsed body, or null if it is not JSON.
     pub json: Value,
-    /// The body as it came.
+    /// The raw body.
     pub text: String,
 }
 
@@ -70,25 +70,25 @@ pub struct Board {
 }
 
 impl Board {
-    /// A board alone in its street, its agent running.
+    /// Creates a node on a new LAN and starts its agent.
     ///
     /// # Panics
-    /// When the agent does not answer.
+    /// If the agent does not respond.
     pub fn start(hostname: &str) -> Self {
         Self::start_in(&Arc::new(Lan::new()), hostname)
     }
 
-    /// A board beside others, its agent running.
+    /// Creates a node on `lan` and starts its agent.
     ///
     /// # Panics
-    /// When the agent does not answer.
+    /// If the agent does not respond.
     pub fn start_in(lan: &Arc<Lan>, hostname: &str) -> Self {
         let mut board = Self::prepare(lan, hostname);
         board.start_agent();
         board
     }
 
-    /// A board whose agent is not started yet.
+    /// Creates a node without starting its agent.
     pub fn prepare(lan: &Arc<Lan>, hostname: &str) -> Self {
         let name = leftovers::claim("b");
         let place = lan.join(&name.netns());
@@ -108,26 +108,26 @@ impl Board {
         board
     }
 
-    /// Another binary for the agent and skep's client, from the next start.
+    /// Sets the binary for skep's client and for the agent's next start.
     pub fn use_binary(&mut self, binary: &Path) {
         self.binary = binary.to_path_buf();
     }
 
-    /// More flags for the agent, from its next start.
+    /// Replaces the agent's extra flags, effective at its next start.
     pub fn flags(&mut self, flags: &[&str]) {
         self.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     }
 
-    /// From its next start the agent and its containers have a view of the
-    /// machine's folders of their own, as these commands of a shell leave it.
+    /// Runs the agent and its containers in a private mount namespace, set up by these shell
+    /// commands. Takes effect at the next start.
     pub fn own_mounts(&mut self, commands: &str) {
         self.mounts = format!("{commands} && ");
     }
 
-    /// Starts the agent and waits for its API to answer.
+    /// Starts the agent and waits for its API to respond.
     ///
     /// # Panics
-    /// When it ends, or does not answer.
+    /// If the agent exits or does not respond.
     pub fn start_agent(&mut self) {
         self.spawn_agent();
         until("the agent answers", || {
@@ -146,10 +146,10 @@ impl Board {
         });
     }
 
-    /// Starts the agent and does not wait.
+    /// Starts the agent without waiting.
     ///
     /// # Panics
-    /// When there is no such program.
+    /// If the process cannot be spawned.
     pub fn spawn_agent(&mut self) {
         let log = OpenOptions::new()
             .create(true)
@@ -158,7 +158,7 @@ impl Board {
         let log = log.expect("the log file can be opened");
         let (data, run_dir) = (self.data(), self.run_dir());
         let cgroup = self.cgroup();
-        // Every exec in this chain keeps the process id: it is the agent's.
+        // Each command in this chain execs the next, so the child's PID is the agent's.
         let mut command = inside(&self.place.netns, &["unshare", "--uts"]);
         if !self.mounts.is_empty() {
             command.arg("--mount");
@@ -180,20 +180,20 @@ impl Board {
         self.agent = Some(agent);
     }
 
-    /// `kill -9` of the agent, and of nothing else.
+    /// Sends SIGKILL to the agent only.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If the agent is not running.
     pub fn kill_agent(&mut self) {
         let mut agent = self.agent.take().expect("the agent runs");
         agent.kill().expect("the agent can be killed");
         agent.wait().expect("the agent can be waited for");
     }
 
-    /// SIGTERM to the agent; its containers go on.
+    /// Sends SIGTERM to the agent and waits for it to exit. Its containers keep running.
     ///
     /// # Panics
-    /// When it does not end.
+    /// If the agent does not exit successfully.
     pub fn stop_agent(&mut self) {
         let mut agent = self.agent.take().expect("the agent runs");
         signal(agent.id(), Signal::TERM);
@@ -205,26 +205,25 @@ impl Board {
         );
     }
 
-    /// Puts another binary in the place of the running one, and restarts.
+    /// Restarts the agent with another binary.
     ///
     /// # Panics
-    /// When the new one does not answer.
+    /// If the new agent does not respond.
     pub fn upgrade(&mut self, binary: &Path) {
         self.stop_agent();
         self.binary = binary.to_path_buf();
         self.start_agent();
     }
 
-    /// A power cut and a boot, as far as it can be acted; see `power_off`. The
-    /// agent is not started.
+    /// Simulates a power cut and a boot, but does not start the agent. See `power_off`.
     pub fn power_cycle(&mut self) {
         self.power_off();
         self.lan.plug_again(&self.place);
     }
 
-    /// A power cut, as far as it can be acted: the board falls silent and every
-    /// process dies at once, mounts, cgroups, the run folder and the kernel's
-    /// network state go. The data folder stays.
+    /// Simulates a power cut. Disconnects the node, kills all its processes, and removes its
+    /// mounts, cgroups and run directory. The next boot discards its kernel network state. The data
+    /// directory is kept.
     pub fn power_off(&mut self) {
         self.pull_cable();
         if let Some(mut agent) = self.agent.take() {
@@ -236,49 +235,48 @@ impl Board {
         fs::create_dir_all(self.run_dir()).expect("the run folder can be made");
     }
 
-    /// Power is back: the kernel's network state is made anew, and the agent
-    /// is started.
+    /// Recreates the node's network namespace and starts the agent.
     ///
     /// # Panics
-    /// When the agent does not answer.
+    /// If the agent does not respond.
     pub fn power_on(&mut self) {
         self.lan.plug_again(&self.place);
         self.start_agent();
     }
 
-    /// Nobody hears it and it hears nobody; it goes on otherwise.
+    /// Disconnects the node from the LAN. Its processes keep running.
     pub fn pull_cable(&self) {
         self.lan.set_cable(&self.place, false);
     }
 
-    /// The cable is back.
+    /// Reconnects the node to the LAN.
     pub fn plug_cable(&self) {
         self.lan.set_cable(&self.place, true);
     }
 
-    /// Another address from now on, as DHCP gives one.
+    /// Changes the node's address, as a new DHCP lease would.
     pub fn move_to(&mut self, address: impl Into<IpAddr>) {
         self.lan.readdress(&mut self.place, address.into());
     }
 
-    /// A client that goes on beside the test.
+    /// Starts a client in the background.
     pub fn beside(&self, client: Client, words: &[&str]) -> Beside {
         Beside::start(self.client_command(client).args(words))
     }
 
-    /// `info`, through a template: `info("{{.Swarm.LocalNodeState}}")`.
+    /// Runs `docker info` with a template, for example `info("{{.Swarm.LocalNodeState}}")`.
     ///
     /// # Panics
-    /// When it is refused.
+    /// If the command fails.
     #[track_caller]
     pub fn info(&self, format: &str) -> String {
         self.docker(&["info", "--format", format]).ok().to_owned()
     }
 
-    /// `power_cycle` and a start of the agent.
+    /// Calls `power_cycle` and starts the agent.
     ///
     /// # Panics
-    /// When the agent does not answer.
+    /// If the agent does not respond.
     pub fn reboot(&mut self) {
         self.power_cycle();
         self.start_agent();
@@ -296,19 +294,19 @@ impl Board {
         self.client(Client::Skep, words)
     }
 
-    /// Runs either.
+    /// Runs the given client.
     #[track_caller]
     pub fn client(&self, client: Client, words: &[&str]) -> Ran {
         run(self.client_command(client).args(words))
     }
 
-    /// Runs either with something on its standard input.
+    /// Runs the given client with `input` on its standard input.
     #[track_caller]
     pub fn client_with_input(&self, client: Client, words: &[&str], input: &[u8]) -> Ran {
         run_with_input(self.client_command(client).args(words), input)
     }
 
-    /// A client's command, pointed at this board, for whoever wants to drive it.
+    /// Returns a command for `client` that is configured to use this node.
     pub fn client_command(&self, client: Client) -> Command {
         let mut command = match client {
             Client::Docker => Command::new(docker()),
@@ -322,10 +320,10 @@ impl Board {
         command
     }
 
-    /// Loads a sample image; see `cross/samples` for the names.
+    /// Loads a sample image. See `cross/samples` for the names.
     ///
     /// # Panics
-    /// When it is not loaded.
+    /// If the load fails.
     #[track_caller]
     pub fn load(&self, name: &str) {
         let archive = sample(name);
@@ -337,108 +335,107 @@ impl Board {
         .ok();
     }
 
-    /// Asks the API: `api("GET", "/containers/json", None)`. The version is the
-    /// newest unless the path begins with one.
+    /// Sends an API request, for example `api("GET", "/containers/json", None)`. Uses the newest
+    /// API version unless the path starts with one.
     ///
     /// # Panics
-    /// When nobody answers.
+    /// If there is no response.
     #[track_caller]
     pub fn api(&self, method: &str, path: &str, body: Option<&Value>) -> Reply {
         let body = body.map(Value::to_string);
         self.api_text(method, path, body.as_deref())
     }
 
-    /// The same with a body that need not be JSON.
+    /// Like `api`, but the body need not be valid JSON.
     ///
     /// # Panics
-    /// When nobody answers.
+    /// If there is no response.
     #[track_caller]
     pub fn api_text(&self, method: &str, path: &str, body: Option<&str>) -> Reply {
         let (code, status, text) = self.request(method, path, body);
         Reply::of(&format!("{method} {path}"), code, status, text)
     }
 
-    /// Asks this board's published port from outside.
+    /// Requests `/` from a published port of this node, from outside it.
     #[track_caller]
     pub fn visit(&self, port: u16) -> Ran {
         let place = SocketAddr::new(self.place.address, port);
         self.lan.get(&format!("http://{place}/"))
     }
 
-    /// Runs a program on the board, outside any container.
+    /// Runs a program on the node, outside any container.
     #[track_caller]
     pub fn run(&self, words: &[&str]) -> Ran {
         run(&mut inside(&self.place.netns, words))
     }
 
-    /// A program on the board, outside any container, that goes on beside the
-    /// test.
+    /// Starts a background program on the node, outside any container.
     pub fn program(&self, words: &[&str]) -> Beside {
         Beside::start(&mut inside(&self.place.netns, words))
     }
 
-    /// The street it stands in.
+    /// Returns the node's LAN.
     pub fn lan(&self) -> &Arc<Lan> {
         &self.lan
     }
 
-    /// Its address in the street.
+    /// Returns the node's address on the LAN.
     pub fn address(&self) -> IpAddr {
         self.place.address
     }
 
-    /// What `-H` wants.
+    /// Returns the API endpoint as a value for `-H`.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
-    /// The API's socket.
+    /// Returns the path of the API socket.
     pub fn socket(&self) -> PathBuf {
         self.run_dir().join("skep.sock")
     }
 
-    /// The data folder.
+    /// Returns the agent's data directory.
     pub fn data(&self) -> PathBuf {
         self.folder().join("d")
     }
 
-    /// The run folder.
+    /// Returns the agent's run directory.
     pub fn run_dir(&self) -> PathBuf {
         self.folder().join("r")
     }
 
-    /// A folder for the test's own files, gone with the board.
+    /// Returns a directory for the test's own files. It is removed with the node.
     pub fn folder(&self) -> PathBuf {
         self.name.folder()
     }
 
-    /// The name of its cgroup.
+    /// Returns the name of the node's cgroup.
     pub fn cgroup(&self) -> String {
         self.name.cgroup()
     }
 
-    /// What it calls itself.
+    /// Returns the node's hostname.
     pub fn hostname(&self) -> &str {
         &self.hostname
     }
 
-    /// Whether its agent was started and not ended by the test.
+    /// Returns whether the test has started the agent and not stopped it.
     pub fn has_agent(&self) -> bool {
         self.agent.is_some()
     }
 
-    /// The agent's process id.
+    /// Returns the agent's PID.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If the agent is not running.
     pub fn agent_pid(&self) -> u32 {
         self.agent.as_ref().expect("the agent runs").id()
     }
 
-    /// The process id of a container's first process.
+    /// Returns the PID of a container's main process.
     ///
     /// # Panics
-    /// When there is no such container.
+    /// If there is no such container.
     #[track_caller]
     pub fn pid_of(&self, container: &str) -> u32 {
         let reply = self.api("GET", &format!("/containers/{container}/json"), None);
@@ -447,11 +444,11 @@ impl Board {
             .unwrap_or_else(|| panic!("{container} has no pid: {}", reply.text))
     }
 
-    /// A limit of a running container where the kernel keeps it, on either
-    /// cgroup version: its controller, the file in v1, the file in v2.
+    /// Reads a running container's limit from its cgroup. `v1` and `v2` are the file names for each
+    /// cgroup version, and `controller` is the v1 hierarchy.
     ///
     /// # Panics
-    /// When there is none.
+    /// If the file cannot be read.
     #[track_caller]
     pub fn limit(&self, container: &str, controller: &str, v1: &str, v2: &str) -> String {
         let pid = self.pid_of(container);
@@ -472,12 +469,12 @@ impl Board {
         text.trim().to_owned()
     }
 
-    /// Bytes it has sent over its cable.
+    /// Returns the number of bytes that the node has sent on the LAN.
     pub fn sent_bytes(&self) -> u64 {
         self.lan.sent_bytes(&self.place)
     }
 
-    /// The agent's log so far.
+    /// Returns the agent's log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
@@ -492,17 +489,17 @@ impl Board {
         lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
     }
 
-    /// Sends a file as it is.
+    /// Sends a file unchanged as the body of a PUT request.
     ///
     /// # Panics
-    /// When nobody answers.
+    /// If there is no response.
     #[track_caller]
     pub fn put_file(&self, path: &str, file: &Path) -> Reply {
         let (code, status, text) = self.curl("PUT", path, Some(("application/x-tar", file)));
         Reply::of(&format!("PUT {path}"), code, status, text)
     }
 
-    /// curl's exit code, the HTTP status and the body.
+    /// Sends a JSON request. Returns curl's exit code, the HTTP status and the body.
     #[track_caller]
     fn request(&self, method: &str, path: &str, body: Option<&str>) -> (i32, u16, String) {
         let file = self.folder().join("body");
@@ -513,14 +510,14 @@ impl Board {
         self.curl(method, path, body)
     }
 
-    /// `body`: its type and its file.
+    /// Sends a request with curl. `body` is the content type and the file to send.
     #[track_caller]
     fn curl(&self, method: &str, path: &str, body: Option<(&str, &Path)>) -> (i32, u16, String) {
         let mut command = Command::new("curl");
         command.args([
             "-sS",
             "--globoff",
-            // Only for one that hangs: an image may come on a busy machine.
+            // This only guards against hangs. A request may fetch an image on a busy machine.
             "--max-time",
             "90",
             "-X",
@@ -561,7 +558,7 @@ impl Drop for Board {
     }
 }
 
-/// The whole log of a failed test, where the next look finds it.
+/// Copies the full agent log of a failed test to `tests-run` in the target directory.
 fn keep_log(hostname: &str, log: &Path) {
     let test = std::thread::current()
         .name()

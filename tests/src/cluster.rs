@@ -1,8 +1,8 @@
-//! Several boards in one street, joined into a swarm.
+//! Several nodes on one LAN, joined into a swarm.
 //!
-//! Boards are numbered from 0 and called `n0`, `n1`, …; the first ones are the
-//! managers. Invariant: every board goes when the cluster is dropped, whatever
-//! happened to it before.
+//! Nodes are numbered from 0 and named `n0`, `n1`, and so on. The first ones are the managers.
+//!
+//! Invariant: dropping the cluster removes every node, whatever its state.
 
 use crate::board::Board;
 use crate::lan::Lan;
@@ -14,32 +14,32 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The port between nodes.
+/// The port for traffic between nodes.
 const PORT: u16 = 2377;
-/// A cluster of seven on a loaded machine of two cores comes up in this time.
+/// Timeout for forming a cluster, enough for seven nodes on a loaded two-core machine.
 const FORMING: Duration = Duration::from_secs(60);
 
-/// Tasks of a lost node on a loaded machine run elsewhere in this time.
+/// Timeout for rescheduling a lost node's tasks on a loaded machine.
 const SETTLING: Duration = Duration::from_secs(30);
 
-/// Boards that are, or will be, one swarm.
+/// A set of nodes that form, or will form, one swarm.
 pub struct Cluster {
     boards: Vec<Board>,
 }
 
 impl Cluster {
-    /// Boards with their agents running, in no swarm.
+    /// Starts `count` nodes without forming a swarm.
     ///
     /// # Panics
-    /// When an agent does not answer.
+    /// If an agent does not respond.
     pub fn apart(count: usize) -> Self {
         Self::apart_in(Lan::new(), count)
     }
 
-    /// The same in a street that is there.
+    /// Like `apart`, on an existing LAN.
     ///
     /// # Panics
-    /// When an agent does not answer.
+    /// If an agent does not respond.
     pub fn apart_in(lan: Lan, count: usize) -> Self {
         Self::start_agents(lan, &crate::skep(), count)
     }
@@ -57,28 +57,28 @@ impl Cluster {
         Self { boards }
     }
 
-    /// One more board with its agent running, in no swarm: in another street.
+    /// Starts one more node on another LAN, without joining it to the swarm.
     ///
     /// # Panics
-    /// When the agent does not answer.
+    /// If the agent does not respond.
     pub fn add_in(&mut self, lan: Lan) {
         let hostname = format!("n{}", self.boards.len());
         let board = Board::start_in(&Arc::new(lan), &hostname);
         self.boards.push(board);
     }
 
-    /// A swarm of so many managers and workers, every one of them ready.
+    /// Starts a swarm and waits until all its managers and workers are ready.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// If the swarm does not form.
     pub fn of(managers: usize, workers: usize) -> Self {
         Self::of_in(Lan::new(), managers, workers)
     }
 
-    /// The same in a street that is there.
+    /// Like `of`, on an existing LAN.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// If the swarm does not form.
     pub fn of_in(lan: Lan, managers: usize, workers: usize) -> Self {
         Self::of_binary(lan, &crate::skep(), managers, workers)
     }
@@ -107,10 +107,10 @@ impl Cluster {
         cluster
     }
 
-    /// Begins a swarm on the first board.
+    /// Runs `swarm init` on the first node.
     ///
     /// # Panics
-    /// When it is refused.
+    /// If the command fails.
     pub fn init(&self) {
         let address = self[0].address().to_string();
         self[0]
@@ -118,14 +118,13 @@ impl Cluster {
             .ok();
     }
 
-    /// Has a board join the swarm of the first that runs, as `manager` or
-    /// `worker`.
+    /// Joins node `number` as `manager` or `worker`, through the first other running node.
     pub fn join(&self, number: usize, role: &str) -> Ran {
         let token = self.token(role);
         self.join_with(number, &token)
     }
 
-    /// The same with any token.
+    /// Like `join`, with the given token.
     pub fn join_with(&self, number: usize, token: &str) -> Ran {
         let remotes = self.running().filter(|other| *other != number);
         let first = remotes.min().expect("another board runs");
@@ -133,15 +132,15 @@ impl Cluster {
         self[number].docker(&["swarm", "join", "--token", token, &remote])
     }
 
-    /// What `swarm join` is given to find a board.
+    /// Returns a node's address and port for `swarm join`.
     pub fn remote(&self, number: usize) -> String {
         SocketAddr::new(self[number].address(), PORT).to_string()
     }
 
-    /// The token for `manager` or `worker`.
+    /// Returns the join token for `manager` or `worker`.
     ///
     /// # Panics
-    /// When nobody tells.
+    /// If no node returns it in time.
     pub fn token(&self, role: &str) -> String {
         until("somebody tells the token", || {
             self.running().find_map(|number| {
@@ -151,12 +150,12 @@ impl Cluster {
         })
     }
 
-    /// Loads a sample image on every board.
+    /// Loads a sample image on every running node.
     ///
     /// # Panics
-    /// When it is not loaded.
+    /// If a load fails.
     pub fn load(&self, image: &str) {
-        // Made before, or each would try to make it.
+        // Build the sample first, or every thread would try to build it.
         drop(crate::sample(image));
         std::thread::scope(|scope| {
             for number in self.running() {
@@ -166,12 +165,12 @@ impl Cluster {
         });
     }
 
-    /// `node ls` of the first board that answers.
+    /// Returns `node ls` from the first node on which it succeeds.
     pub fn nodes(&self) -> Option<Vec<Node>> {
         self.running().find_map(|number| self.nodes_from(number))
     }
 
-    /// `node ls` as asked on one board.
+    /// Returns `node ls` from node `number`.
     pub fn nodes_from(&self, number: usize) -> Option<Vec<Node>> {
         let format = "{{.ID}}|{{.Hostname}}|{{.Status}}|{{.Availability}}|{{.ManagerStatus}}";
         let ran = self[number].docker(&["node", "ls", "--format", format]);
@@ -179,11 +178,10 @@ impl Cluster {
         (ran.code == 0).then_some(nodes)
     }
 
-    /// The number of the leader, as soon as somebody knows one that is not
-    /// among `except`.
+    /// Waits for a leader that is not in `except` and returns its number.
     ///
     /// # Panics
-    /// When nobody does.
+    /// On timeout.
     pub fn leader_but(&self, except: &[usize]) -> usize {
         until("there is a leader", || {
             let nodes = self.nodes()?;
@@ -193,31 +191,31 @@ impl Cluster {
         })
     }
 
-    /// The number of the leader.
+    /// Waits for a leader and returns its number.
     ///
     /// # Panics
-    /// When there is none.
+    /// On timeout.
     pub fn leader(&self) -> usize {
         self.leader_but(&[])
     }
 
-    /// The number of the board with that name.
+    /// Returns the number of the node with that hostname.
     pub fn number_of(&self, hostname: &str) -> Option<usize> {
         let named = |board: &Board| board.hostname() == hostname;
         self.boards.iter().position(named)
     }
 
-    /// The swarm's id of a board.
+    /// Returns a node's swarm ID.
     ///
     /// # Panics
-    /// When it is in none.
+    /// If `docker info` fails.
     pub fn id_of(&self, number: usize) -> String {
         let info = self[number].docker(&["info", "--format", "{{.Swarm.NodeID}}"]);
         info.ok().to_owned()
     }
 
-    /// The boards on which tasks of a service run, one entry a task, sorted;
-    /// as told by board `from`.
+    /// Returns the sorted node numbers of a service's running tasks, one per task, as reported by
+    /// node `from`.
     pub fn homes_from(&self, from: usize, service: &str) -> Vec<usize> {
         let words = [
             "service",
@@ -238,10 +236,10 @@ impl Cluster {
         homes
     }
 
-    /// Creates a service of sleepers, which stop at once.
+    /// Creates a service whose tasks sleep and can be stopped instantly.
     ///
     /// # Panics
-    /// When it is refused.
+    /// If the command fails.
     pub fn sleepers(&self, from: usize, service: &str, replicas: usize) {
         let replicas = replicas.to_string();
         let words = [
@@ -265,11 +263,11 @@ impl Cluster {
         self[from].docker(&[&words[..], &rest].concat()).ok();
     }
 
-    /// Waits until so many tasks of a service run, none of them on a board of
-    /// `except`, as told by board `from`. Returns where.
+    /// Waits until node `from` reports `count` running tasks of a service, none of them on a node
+    /// in `except`. Returns their node numbers.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// On timeout.
     pub fn settled(
         &self,
         from: usize,
@@ -293,11 +291,11 @@ impl Cluster {
         }
     }
 
-    /// Waits until a board's row of `node ls`, as told by board `from`, is as
-    /// wished.
+    /// Waits until the `node ls` row of node `number`, as reported by node `from`, satisfies
+    /// `wish`.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// On timeout.
     pub fn sees(&self, from: usize, number: usize, what: &str, wish: impl Fn(&Node) -> bool) {
         let hostname = self[number].hostname().to_owned();
         until(&format!("n{from} sees {hostname} {what}"), || {
@@ -307,11 +305,10 @@ impl Cluster {
         });
     }
 
-    /// Waits until a change of a service is acknowledged on board `ask`: a
-    /// label of that name.
+    /// Adds `label` to a service through node `ask`, retrying until the write is acknowledged.
     ///
     /// # Panics
-    /// When none is.
+    /// On timeout.
     pub fn writes(&self, ask: usize, service: &str, label: &str) {
         let label = format!("{label}=1");
         let words = ["service", "update", "-d", "--label-add", &label, service];
@@ -326,11 +323,11 @@ impl Cluster {
         }
     }
 
-    /// Waits until as many containers of a service run, on all boards
-    /// together, as there are tasks.
+    /// Waits until a service has exactly `count` running tasks, and `count` running containers
+    /// across all nodes.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// On timeout.
     pub fn no_doubles(&self, ask: usize, service: &str, count: usize) {
         until("there is one container a task", || {
             let boards = self.running();
@@ -340,19 +337,19 @@ impl Cluster {
         });
     }
 
-    /// How many containers of a service really run on a board.
+    /// Returns the number of containers of a service that actually run on a node.
     pub fn live_on(&self, number: usize, service: &str) -> usize {
         let label = format!("label=com.docker.swarm.service.name={service}");
         let ran = self[number].docker(&["ps", "-q", "--filter", &label]);
         ran.lines().len()
     }
 
-    /// Every board loses its power at once, and gets it back.
+    /// Cuts power to all nodes at once and boots them again.
     ///
     /// # Panics
-    /// When an agent does not answer then.
+    /// If an agent does not respond afterwards.
     pub fn power_cut(&mut self) {
-        // One after the other, those that are left would still elect a leader.
+        // Do it in parallel, or the remaining nodes would elect a new leader.
         for act in [Board::power_off, Board::power_on] {
             std::thread::scope(|scope| {
                 for board in &mut self.boards {
@@ -362,7 +359,7 @@ impl Cluster {
         }
     }
 
-    /// Numbers of the boards whose agents run.
+    /// Returns the numbers of the nodes whose agents are running.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         let boards = self.boards.iter().enumerate();
         boards.filter_map(|(number, board)| board.has_agent().then_some(number))
@@ -385,15 +382,15 @@ impl IndexMut<usize> for Cluster {
 /// A row of `node ls`.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// The swarm's id of it.
+    /// The node's swarm ID.
     pub id: String,
-    /// What it calls itself.
+    /// The node's hostname.
     pub hostname: String,
     /// `Ready`, `Down`, `Unknown`.
     pub status: String,
     /// `Active`, `Pause`, `Drain`.
     pub availability: String,
-    /// `Leader`, `Reachable`, `Unreachable` or nothing.
+    /// `Leader`, `Reachable`, `Unreachable`, or empty for a worker.
     pub manager: String,
 }
 
@@ -409,7 +406,7 @@ impl Node {
         })
     }
 
-    /// A manager that takes part.
+    /// Returns whether the node is the leader or a reachable manager.
     pub fn is_reachable(&self) -> bool {
         self.manager == "Leader" || self.manager == "Reachable"
     }

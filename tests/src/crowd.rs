@@ -1,8 +1,8 @@
-//! One real engine that leads, and a crowd of nodes that do what they are told
-//! at once: for what a leader costs, whatever the size.
+//! One real leader engine with many fake workers, for measuring the leader's cost at any cluster
+//! size.
 //!
-//! Nothing here sleeps or reads a clock. The nodes are no engines: they take
-//! in assignments, run everything and report it, as whole or as what is new.
+//! Nothing here sleeps or reads a clock. The workers are not engines. They accept assignments,
+//! treat them as running at once, and send full or incremental reports.
 
 use skep_control::engine::{
     Config, Effects, Engine, Founding, Heard, Input, LogKey, Message, NodeJoin, Peer, Recovered,
@@ -13,22 +13,22 @@ use skep_control::wire::{Report, Reported};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-/// So long a leader is new, in milliseconds, and more.
+/// Longer than a new leader's initial waiting period, in ms.
 const NEW_MS: u64 = 5_000;
 
-/// A member of the crowd.
+/// A fake worker.
 #[derive(Default)]
 struct Member {
     reports: u64,
     generation: u64,
     bulletin: u64,
     seen: BTreeSet<AssignmentId>,
-    /// Of `seen`, what was not reported yet.
+    /// Changes to `seen` that have not been reported yet.
     news: BTreeSet<AssignmentId>,
     has_reported: bool,
 }
 
-/// The leader and the crowd.
+/// The leader engine and its fake workers.
 pub struct Crowd {
     engine: Engine,
     now: Millis,
@@ -36,9 +36,9 @@ pub struct Crowd {
     wake_at: Option<Millis>,
     stored: VecDeque<u64>,
     tickets: u64,
-    /// Refusals, in words.
+    /// Error messages of rejected requests.
     refused: Vec<String>,
-    /// Reports that the leader has acknowledged.
+    /// Number of reports that the leader has acknowledged.
     pub acknowledged: u64,
 }
 
@@ -61,10 +61,10 @@ fn describe(number: usize) -> NodeDescription {
 }
 
 impl Crowd {
-    /// A cluster of the leader alone.
+    /// Creates a cluster that contains only the leader.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// If the engine cannot be created.
     pub fn new() -> Self {
         let config = Config {
             seed: [1; 32],
@@ -95,12 +95,12 @@ impl Crowd {
             },
             ..SwarmInit::default()
         })));
-        // A new leader waits a while to hear of everybody.
+        // A new leader first waits to hear from all nodes.
         crowd.rest(NEW_MS);
         crowd
     }
 
-    /// So many workers join, connect and report.
+    /// Adds `count` workers, which join, connect and send a report.
     pub fn join(&mut self, count: usize) {
         for _ in 0..count {
             let number = self.members.len() + 1;
@@ -120,7 +120,7 @@ impl Crowd {
         }
     }
 
-    /// A service of so many replicas is created, planned, told and run.
+    /// Creates a replicated service, which the leader schedules on the workers.
     pub fn serve(&mut self, name: &str, replicas: u64) {
         let mut spec = ServiceSpec {
             name: name.into(),
@@ -133,7 +133,7 @@ impl Crowd {
         self.ask(Request::ServiceCreate(Box::new(spec)));
     }
 
-    /// Everyone who has news reports it. Returns how many did.
+    /// Sends a report from every worker that has changes. Returns how many reported.
     pub fn report_all(&mut self) -> usize {
         let all = 1..=self.members.len();
         let has_news = |number: &usize| {
@@ -147,8 +147,7 @@ impl Crowd {
         all.len()
     }
 
-    /// One node says that everything on it is as it was, after a restart of
-    /// one of its tasks.
+    /// Sends an incremental report from one worker, as after a restart of one of its tasks.
     pub fn report_news(&mut self, number: usize) {
         if let Some(member) = self.members.get_mut(&id(number)) {
             let first = member.seen.first().cloned();
@@ -157,13 +156,12 @@ impl Crowd {
         self.report(number);
     }
 
-    /// A node is gone.
+    /// Disconnects a worker.
     pub fn lose(&mut self, number: usize) {
         self.hear(Heard::Disconnected(id(number)));
     }
 
-    /// Time passes until nothing is due any more, for so long at most, in
-    /// milliseconds.
+    /// Advances time by `most` ms, waking the engine whenever it is due.
     pub fn rest(&mut self, most: u64) {
         let until = self.now.plus(most);
         while let Some(at) = self.wake_at.filter(|at| *at <= until) {
@@ -174,19 +172,19 @@ impl Crowd {
         self.now = self.now.max(until);
     }
 
-    /// A step that nothing comes of.
+    /// Runs one engine step that has nothing to do.
     pub fn idle(&mut self) {
         self.input(Input::Wake);
     }
 
-    /// Tasks that have a node, of all that are to run.
+    /// Returns the number of live assignments that have a node.
     pub fn placed(&self) -> usize {
         let view = self.engine.view();
         let all = view.state().assignments();
         all.filter(|of| of.node.is_some() && of.is_live()).count()
     }
 
-    /// Tasks that the leader knows to run.
+    /// Returns the number of a service's tasks that the leader sees as running.
     pub fn running(&self, name: &str) -> usize {
         let view = self.engine.view();
         let Some(service) = view.state().service_named(name) else {
@@ -197,7 +195,7 @@ impl Crowd {
         tasks.iter().filter(runs).count()
     }
 
-    /// What was refused so far.
+    /// Returns the errors of all rejected requests so far.
     pub fn refused(&self) -> &[String] {
         &self.refused
     }
@@ -304,7 +302,7 @@ fn peer(number: usize) -> Peer {
     }
 }
 
-/// It runs, since its node said so for the `number`-th time.
+/// Returns a running status whose start time is the report's `number`.
 fn runs(id: &AssignmentId, number: u64) -> Seen {
     let mut attempt = Attempt {
         task: TaskId::of(id, 1),

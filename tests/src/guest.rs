@@ -120,7 +120,7 @@ impl Guest {
         self.restart_by("poweroff");
     }
 
-    /// The LAN, for boards beside the guest.
+    /// Returns the guest's LAN, on which other nodes can be started.
     pub fn lan(&self) -> &Arc<Lan> {
         &self.lan
     }

@@ -1,10 +1,9 @@
-//! A street of boards: a bridge in a network namespace of its own.
+//! A test LAN: a bridge in its own network namespace.
 //!
-//! The bridge does not lie in the machine's own namespace, because what other
-//! programs left there (a dropping FORWARD policy, bridge-nf-call-iptables)
-//! would swallow frames between boards. The namespace has an address on it and
-//! is where a test stands when it is "outside": a client, or the router. It may
-//! be a router indeed, with another street behind it.
+//! The bridge is not in the host's namespace, because settings left there by other programs (a DROP
+//! policy on FORWARD, bridge-nf-call-iptables) would drop frames between nodes. The namespace has
+//! its own address on the bridge. Tests use it as the "outside", as either a client or the gateway.
+//! It can also act as a NAT router between two LANs.
 
 use crate::board::Board;
 use crate::leftovers::{self, Name};
@@ -14,31 +13,31 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Addresses 10.77.0.2 (or fd77::2) upwards are boards'; the first is the
-/// namespace itself.
+/// Nodes get addresses from 10.77.0.2 (or fd77::2) upward. The first address belongs to the LAN's
+/// own namespace.
 const FIRST_HOST: u8 = 2;
 const NET: u8 = 77;
-/// The same behind a router.
+/// Second octet of a LAN behind a NAT router.
 const NET_BEHIND: u8 = 78;
 
-/// What a router does for those behind it: they speak from its address.
+/// nftables rules of the NAT router.
 const TRANSLATION: &str = "add table ip router; \
      add chain ip router out { type nat hook postrouting priority 100; }; \
      add rule ip router out oifname eth0 masquerade";
 
-/// The table of what a board does not hear.
+/// Name of the nftables table that drops packets from selected nodes.
 const DEAF: &str = "skep-test-deaf";
 
-/// A bridge and whoever stands on it.
+/// A bridge that connects test nodes.
 pub struct Lan {
     name: Name,
     next: AtomicU8,
     is_v6: bool,
-    /// Of its addresses of IPv4, the second number.
+    /// Second octet of the LAN's IPv4 addresses.
     net: u8,
 }
 
-/// A place on the bridge.
+/// A node's attachment to the bridge.
 pub(crate) struct Place {
     pub(crate) netns: String,
     pub(crate) address: IpAddr,
@@ -52,18 +51,18 @@ impl Default for Lan {
 }
 
 impl Lan {
-    /// Makes the namespace and the bridge.
+    /// Creates the namespace and the bridge.
     pub fn new() -> Self {
         Self::of(false, NET)
     }
 
-    /// A street in which nobody has an address of IPv4.
+    /// Creates an IPv6-only LAN.
     pub fn of_v6() -> Self {
         Self::of(true, NET)
     }
 
-    /// A street behind a router that stands in this one. Who is there reaches
-    /// who is here, and is only answered.
+    /// Creates a LAN behind a NAT router on this one. Its nodes can connect to this LAN, but
+    /// receive only replies.
     pub fn behind(&self) -> Self {
         let behind = Self::of(false, NET_BEHIND);
         self.wire(&self.place(&behind.name.netns()));
@@ -73,8 +72,8 @@ impl Lan {
         behind
     }
 
-    /// The router before this street forgets who spoke to whom, as one that
-    /// starts anew: the kernel does when the interface goes down.
+    /// Flushes the NAT state of this LAN's router, as a router restart would. The kernel does so
+    /// when the interface goes down.
     pub fn forget_translations(&self) {
         for state in ["down", "up"] {
             ip(&["-n", &self.name.netns(), "link", "set", "eth0", state]);
@@ -105,12 +104,12 @@ impl Lan {
         }
     }
 
-    /// The folder with the path `nsenter --net=` wants.
+    /// Returns the namespace's path for `nsenter --net=`.
     pub fn netns_path(&self) -> PathBuf {
         netns_path(&self.name.netns())
     }
 
-    /// Runs a program standing in the street.
+    /// Runs a program in the LAN's network namespace.
     #[track_caller]
     pub fn run(&self, words: &[&str]) -> Ran {
         run(&mut self.command(words))
@@ -121,13 +120,13 @@ impl Lan {
         inside(&self.name.netns(), words)
     }
 
-    /// Asks a URL from outside; the page is the output.
+    /// Fetches a URL from the LAN's namespace. The output is the response body.
     #[track_caller]
     pub fn get(&self, url: &str) -> Ran {
         self.run(&["curl", "-sS", "--fail", "--max-time", "5", url])
     }
 
-    /// Drops so many percent of the frames between boards from now on.
+    /// Drops `percent` percent of the frames between nodes from now on.
     pub fn set_loss(&self, percent: u8) {
         let rules = format!(
             "table bridge loss {{}}; flush table bridge loss; \
@@ -137,7 +136,7 @@ impl Lan {
         self.run(&["nft", &rules]).ok();
     }
 
-    /// A new namespace on the bridge, for a board called `netns`.
+    /// Creates the namespace `netns` and attaches it to the bridge.
     pub(crate) fn join(&self, netns: &str) -> Place {
         let place = self.place(netns);
         self.plug(&place);
@@ -153,45 +152,44 @@ impl Lan {
         }
     }
 
-    /// Gives the street another subnet beside the one that it has: its router
-    /// is `gateway`.
+    /// Adds another subnet to the LAN, with `gateway` as its router.
     pub fn widen(&self, gateway: impl Into<IpAddr>) {
         add_address(&self.name.netns(), gateway.into(), "br0");
     }
 
-    /// Another address for `place`, as DHCP gives one; the subnet's first is
-    /// its router.
+    /// Changes a node's address, as a new DHCP lease would. The subnet's first address becomes its
+    /// gateway.
     pub(crate) fn readdress(&self, place: &mut Place, address: IpAddr) {
         place.address = address;
         let board = &place.netns;
         let flush = ["-n", board, "addr", "flush", "dev", "eth0"];
-        // What an interface gives itself is none of DHCP's.
+        // Keep link-local addresses, which DHCP does not manage.
         ip(&[&flush[..], &["scope", "global"]].concat());
         give_address(place);
     }
 
-    /// Pulls the cable of `place`, or puts it back.
+    /// Sets a node's bridge port up or down.
     pub(crate) fn set_cable(&self, place: &Place, is_in: bool) {
         let port = format!("p{}", place.number);
         let state = if is_in { "up" } else { "down" };
         ip(&["-n", &self.name.netns(), "link", "set", &port, state]);
     }
 
-    /// Bytes that `place` has sent since its cable was plugged in.
+    /// Returns the number of bytes that a node has sent since its veth was created.
     pub(crate) fn sent_bytes(&self, place: &Place) -> u64 {
         let port = format!("p{}", place.number);
         let street = self.name.netns();
         let show = ["-n", &street, "-s", "-j", "link", "show", &port];
         let shown = run(Command::new("ip").args(show));
         let shown: serde_json::Value = serde_json::from_str(shown.ok()).unwrap_or_default();
-        // What the street's end of the cable receives.
+        // The node's sent bytes are the bridge port's received bytes.
         shown[0]["stats64"]["rx"]["bytes"].as_u64().unwrap_or(0)
     }
 
-    /// Makes the namespace of `place` anew, as a reboot does.
+    /// Recreates a node's network namespace, as a reboot does.
     pub(crate) fn plug_again(&self, place: &Place) {
         leftovers::remove_netns(&place.netns);
-        // The peer in the street goes with the namespace, but a moment later.
+        // The veth peer is deleted with the namespace, but asynchronously.
         let port = format!("p{}", place.number);
         crate::until("the old veth is gone", || {
             let street = self.name.netns();
@@ -207,7 +205,7 @@ impl Lan {
         self.wire(place);
     }
 
-    /// A cable from the bridge to a namespace that is there.
+    /// Connects an existing namespace to the bridge with a veth pair.
     fn wire(&self, place: &Place) {
         let street = self.name.netns();
         let port = format!("p{}", place.number);
@@ -229,8 +227,8 @@ impl Drop for Lan {
     }
 }
 
-/// A command that runs `words` in a network namespace. Not `ip netns exec`: it
-/// mounts a fresh /sys, which hides every cgroup.
+/// Returns a command that runs `words` in a network namespace. It avoids `ip netns exec`, which
+/// mounts a fresh /sys and so hides all cgroups.
 pub(crate) fn inside(netns: &str, words: &[&str]) -> Command {
     let mut command = Command::new("nsenter");
     command
@@ -250,14 +248,14 @@ fn give_address(place: &Place) {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !0xffff | 1).into(),
     };
     let router = router.to_string();
-    // One of IPv6 outlives the address that it was added with.
+    // Use `replace`, because an IPv6 route outlives the address that it was added with.
     ip(&["-n", board, "route", "replace", "default", "via", &router]);
 }
 
 fn add_address(netns: &str, address: IpAddr, interface: &str) {
     let (length, how): (u8, &[&str]) = match address {
         IpAddr::V4(_) => (24, &[]),
-        // Else it could not be used for a second.
+        // Duplicate address detection would make the address unusable for a second.
         IpAddr::V6(_) => (64, &["nodad"]),
     };
     let address = format!("{address}/{length}");
@@ -274,8 +272,7 @@ fn ip(words: &[&str]) {
 }
 
 impl Board {
-    /// From now on this board hears nothing that `other` says; the other way
-    /// goes on.
+    /// Drops all IPv4 packets from `other` to this node. The opposite direction still works.
     pub fn turn_deaf_to(&self, other: &Self) {
         let address = other.address().to_string();
         self.run(&["nft", "add", "table", "ip", DEAF]).ok();
@@ -286,18 +283,17 @@ impl Board {
         self.run(&[&rule[..], &[&address, "drop"]].concat()).ok();
     }
 
-    /// From now on its cable loses larger packets, and nobody is told.
+    /// Makes the node's link silently drop packets larger than `mtu`.
     pub fn narrow_cable(&self, mtu: u32) {
         let (port, mtu) = (format!("p{}", self.place.number), mtu.to_string());
         let set = ["ip", "link", "set", &port, "mtu", &mtu];
         self.lan().run(&set).ok();
-        // What the kernel hands over in one piece, to be cut up by a card, would
-        // get through.
+        // Turn off segmentation offload, because GSO packets would bypass the MTU limit.
         let cut = ["ip", "link", "set", "eth0", "gso_max_segs", "1"];
         self.run(&cut).ok();
     }
 
-    /// Drops all frames from and to this board for a while. Its link stays up.
+    /// Drops all frames from and to this node for `length`. Its link stays up.
     pub fn stall(&self, length: std::time::Duration) {
         let port = format!("p{}", self.place.number);
         let rules = format!(
@@ -311,7 +307,7 @@ impl Board {
             .ok();
     }
 
-    /// It hears everybody again.
+    /// Undoes all `turn_deaf_to` calls on this node.
     pub fn hear_all(&self) {
         self.run(&["nft", "delete", "table", "ip", DEAF]).ok();
     }

@@ -1,8 +1,7 @@
-//! Cleaning up after boards, also after those of a test run that was killed.
+//! Cleans up after test nodes, including those of a killed test run.
 //!
-//! Everything a board makes carries its name: folder, network namespace and
-//! cgroup. The name holds the process id of the test run, so that what belongs
-//! to a dead run can be told from what belongs to one that runs beside us.
+//! A node's directory, network namespace and cgroup all contain its name. The name includes the PID
+//! of the test run, which distinguishes a dead run's leftovers from a concurrent run's resources.
 
 use crate::program::run;
 use rustix::mount::{UnmountFlags, unmount};
@@ -14,13 +13,13 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Short on purpose: a unix socket's path has at most 107 bytes.
+/// Kept short because a Unix socket path is limited to 107 bytes.
 const BASE: &str = "/tmp/skep-t";
-/// Killed processes are gone in milliseconds; one in the kernel's hands longer
-/// than this is a defect to be seen. Seconds.
+/// Timeout for killed processes to exit. They normally take milliseconds, so exceeding it indicates
+/// a bug and is logged.
 const DEATH_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What everything of one board, or street, is called.
+/// The name shared by all resources of one node or LAN.
 #[derive(Clone, Debug)]
 pub(crate) struct Name {
     text: String,
@@ -39,7 +38,7 @@ impl Name {
         Path::new(BASE).join(&self.text)
     }
 
-    /// Ends every process of the board, undoes its mounts and cgroups.
+    /// Kills all of the node's processes and removes its mounts and cgroups.
     pub(crate) fn end_everything(&self) {
         self.thaw();
         let deadline = Instant::now() + DEATH_PATIENCE;
@@ -67,12 +66,12 @@ impl Name {
         }
     }
 
-    /// Removes the folder, which also gives the name free.
+    /// Removes the directory, which also frees the name.
     pub(crate) fn release(&self) {
         drop(fs::remove_dir_all(self.folder()));
     }
 
-    /// A frozen process does not take its SIGKILL.
+    /// Thaws the node's cgroups, because a frozen process does not act on SIGKILL.
     fn thaw(&self) {
         for folder in cgroups(&self.cgroup()) {
             walk_folders(&folder, &mut |folder| {
@@ -82,8 +81,8 @@ impl Name {
         }
     }
 
-    /// The board's processes: in its cgroups, in its network namespace, naming
-    /// its folder, or with their root in it.
+    /// Returns the node's processes. They are in its cgroups or network namespace, have its
+    /// directory on their command line, or have their root in that directory.
     fn processes(&self) -> Vec<Pid> {
         let folder = self.folder().to_string_lossy().into_owned();
         let cgroup = format!("/{}", self.cgroup());
@@ -95,8 +94,8 @@ impl Name {
             }
             let read = |file: &str| fs::read(at.join(file)).unwrap_or_default();
             let holds = |bytes: Vec<u8>, word: &str| String::from_utf8_lossy(&bytes).contains(word);
-            // Another mount namespace may well see this folder's mounts: only a
-            // root that lies in it makes a process a container's.
+            // Other mount namespaces may also see this directory's mounts. Only a process whose
+            // root is in it belongs to a container.
             let rooted = read_text(&at.join("mountinfo"))
                 .lines()
                 .any(|line| line.split(' ').nth(4) == Some("/") && line.contains(&folder));
@@ -112,31 +111,33 @@ impl Name {
     }
 }
 
-/// A name nobody has, with its folder; the first call sweeps.
+/// Allocates a unique name and creates its directory. The first call also cleans up after dead test
+/// runs.
 pub(crate) fn claim(kind: &str) -> Name {
     static SWEEP: Once = Once::new();
     static NEXT: AtomicU32 = AtomicU32::new(0);
     SWEEP.call_once(sweep);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let name = Name {
-        // No name begins another one: what is named is looked for in texts.
+        // The trailing dot keeps one name from being a prefix of another, because names are matched
+        // as substrings.
         text: format!("{}-{kind}{number}.", std::process::id()),
     };
     fs::create_dir_all(name.folder()).expect("a folder under /tmp can be made");
     name
 }
 
-/// Deletes a network namespace, if it is there.
+/// Deletes a network namespace if it exists.
 pub(crate) fn remove_netns(netns: &str) {
     if Path::new("/run/netns").join(netns).exists() {
         drop(run(Command::new("ip").args(["netns", "del", netns])));
     }
 }
 
-/// Ends what test runs left behind whose process is gone.
+/// Removes the leftovers of test runs whose process no longer exists.
 fn sweep() {
-    // Overlay mounts need an upper folder that is no overlay: in a container,
-    // /tmp often is one.
+    // An overlayfs upper directory cannot itself be on overlayfs, which /tmp in a container often
+    // is.
     fs::create_dir_all(BASE).expect("a folder under /tmp can be made");
     let kind = run(Command::new("stat").args(["-f", "-c", "%T", BASE]));
     if kind.out.trim() == "overlayfs" {
@@ -155,7 +156,7 @@ fn sweep() {
     }
 }
 
-/// Undoes every mount below `folder`, the latest first.
+/// Unmounts everything below `folder`, newest first.
 pub(crate) fn unmount_below(folder: &Path) {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let below = table
@@ -169,7 +170,7 @@ pub(crate) fn unmount_below(folder: &Path) {
     }
 }
 
-/// The board's folder in each cgroup hierarchy.
+/// Returns the node's directory in each cgroup hierarchy.
 fn cgroups(name: &str) -> Vec<PathBuf> {
     let base = Path::new("/sys/fs/cgroup");
     let mut bases = vec![base.to_path_buf()];
@@ -211,7 +212,7 @@ fn numbered_processes() -> impl Iterator<Item = (i32, PathBuf)> {
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
 }
 
-/// A zombie waits for its parent, not for us.
+/// Returns whether a process is gone or a zombie, which only its parent can reap.
 fn is_dead(at: &Path) -> bool {
     let stat = fs::read_to_string(at.join("stat")).unwrap_or_default();
     stat.rsplit(") ")

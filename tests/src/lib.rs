@@ -1,7 +1,7 @@
-//! What the suites stand on: boards, networks between them, sample images,
-//! clients and programs run with a time limit.
+//! The test harness: nodes, networks between them, sample images, clients, and commands
+//! with timeouts.
 //!
-//! A test reads as a story:
+//! A typical test:
 //!
 //! ```no_run
 //! use skep_tests::{Board, Client, until};
@@ -13,12 +13,13 @@
 //! until("the page answers", || (board.visit(8000).code == 0).then_some(()));
 //! ```
 //!
-//! Invariant: whatever a test leaves behind, also by a panic, is gone when its
-//! [`Board`] is dropped; what a killed test run left behind is gone when the
-//! next one starts. But for [`Crowd`], which is about an engine without a board,
-//! nothing here knows the product's crates: it runs the binary.
+//! Invariant: dropping a [`Board`] removes everything that the test created on it, also
+//! after a panic. The leftovers of a killed test run are removed when the next run starts.
+//!
+//! The harness runs the skep binary and does not use the product's crates. The exception
+//! is [`Crowd`], which drives an engine directly.
 
-/// What a `run` ends with whose program the kernel kills, out of memory.
+/// Arguments for `run` that start a container that the kernel OOM-kills.
 pub const HOG: [&str; 7] = [
     "--memory",
     "16m",

@@ -1,4 +1,4 @@
-//! Where things lie: the repository, what was built, the programs under test.
+//! Paths of the repository, build outputs and programs under test.
 
 use crate::program::run_for;
 use std::env;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-/// Packages are fetched and images packed the first time.
+/// Timeout for building a sample image. The first build downloads packages.
 const SAMPLE_PATIENCE: Duration = Duration::from_secs(300);
 
 /// The repository's root.
@@ -15,23 +15,23 @@ pub fn root() -> PathBuf {
     tests.parent().unwrap_or(tests).to_path_buf()
 }
 
-/// Where built things go.
+/// Returns the cargo target directory.
 pub fn target() -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }
 
-/// A board's binary, made by `cross/build`: `dist("aarch64")`.
+/// Returns a release binary built by `cross/build`, for example `dist("aarch64")`.
 ///
 /// # Panics
-/// When it was not built.
+/// If it has not been built.
 pub fn dist(name: &str) -> PathBuf {
     built("dist", "", name)
 }
 
-/// The same, not optimised: `cross/build --quick`.
+/// Returns an unoptimized binary built by `cross/build --quick`.
 ///
 /// # Panics
-/// When it was not built.
+/// If it has not been built.
 pub fn quick(name: &str) -> PathBuf {
     built("dist/quick", "--quick ", name)
 }
@@ -55,11 +55,11 @@ pub fn skep() -> PathBuf {
     env::var_os("SKEP_BIN").map_or_else(|| quick(env::consts::ARCH), PathBuf::from)
 }
 
-/// The other version's binary: `SKEP_NEXT_BIN`, which `tests/run` builds with
-/// the feature `next`.
+/// Returns `SKEP_NEXT_BIN`, the binary that `tests/run` builds with the feature `next` to imitate a
+/// future version.
 ///
 /// # Panics
-/// When there is none.
+/// If the variable is not set.
 pub fn skep_next() -> PathBuf {
     let path = env::var_os("SKEP_NEXT_BIN").map(PathBuf::from);
     path.expect("SKEP_NEXT_BIN names no binary: tests/run makes one, or cargo build -p skep --features next")
@@ -79,10 +79,11 @@ pub fn docker() -> PathBuf {
     PathBuf::from("docker")
 }
 
-/// The archive of a sample image for this machine; see `cross/samples`.
+/// Returns the archive of a sample image for this machine, building it if needed. See
+/// `cross/samples`.
 ///
 /// # Panics
-/// When it cannot be made.
+/// If it cannot be built.
 pub fn sample(name: &str) -> PathBuf {
     let arch = match env::consts::ARCH {
         "x86_64" => "amd64",
@@ -92,18 +93,18 @@ pub fn sample(name: &str) -> PathBuf {
     sample_for(name, arch)
 }
 
-/// The same for an architecture in Debian's words.
+/// Like `sample`, for the given Debian architecture name.
 ///
 /// # Panics
-/// When it cannot be made.
+/// If it cannot be built.
 pub fn sample_for(name: &str, arch: &str) -> PathBuf {
     let mut command = Command::new(root().join("cross/samples"));
     command.args(["--arch", arch, name]);
     PathBuf::from(run_for(SAMPLE_PATIENCE, &mut command).ok())
 }
 
-/// How many files below a folder were written to since then. Containers' own
-/// files lie there too: what they write counts.
+/// Counts the files below `folder` that were modified after `since`. This includes files that
+/// containers wrote there.
 pub fn written_since(folder: &Path, since: SystemTime) -> usize {
     let Ok(entries) = std::fs::read_dir(folder) else {
         return 0;

@@ -1,5 +1,5 @@
-//! The peer: Debian's dockerd in a network namespace and folders of its own,
-//! to be measured in the same run as skep. Never a dependency of skep.
+//! Runs Debian's dockerd in its own network namespace and directories, for comparison with skep in
+//! the same test run. skep itself never depends on it.
 
 use crate::lan::{Lan, Place, inside};
 use crate::leftovers::{self, Name};
@@ -12,10 +12,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Loading an image into it. Seconds.
+/// Timeout for loading an image.
 const LOAD_PATIENCE: Duration = Duration::from_secs(180);
 
-/// A dockerd that runs; gone when dropped.
+/// A running dockerd, which is stopped and cleaned up on drop.
 pub struct Peer {
     name: Name,
     daemon: Option<Child>,
@@ -24,23 +24,23 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Starts dockerd (it brings its own containerd) and waits for its API.
+    /// Starts dockerd, which starts its own containerd, and waits for its API.
     ///
     /// # Panics
-    /// When it does not answer.
+    /// If dockerd does not respond.
     pub fn start() -> Self {
         Self::start_in(&Arc::new(Lan::new()))
     }
 
-    /// The same in a street with others.
+    /// Like `start`, on an existing LAN.
     ///
     /// # Panics
-    /// When it does not answer.
+    /// If dockerd does not respond.
     pub fn start_in(lan: &Arc<Lan>) -> Self {
         let name = leftovers::claim("p");
         let place = lan.join(&name.netns());
-        // Asking a registry is refused at once. Where packets vanish instead,
-        // every task of Swarm's waits 20 s first, which is another comparison.
+        // Make registry requests fail at once. If packets were dropped instead, every Swarm task
+        // would first wait 20 s, which would skew the comparison.
         let route = ["-n", &place.netns, "route", "add", "unreachable", "default"];
         run(Command::new("ip").args(["-n", &place.netns, "route", "del", "default"])).ok();
         run(Command::new("ip").args(route)).ok();
@@ -81,7 +81,7 @@ impl Peer {
         });
     }
 
-    /// Kills dockerd with SIGKILL; its containerd and containers stay.
+    /// Kills dockerd with SIGKILL. Its containerd and containers keep running.
     pub fn kill(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             drop(daemon.kill());
@@ -92,20 +92,20 @@ impl Peer {
     /// Starts dockerd again.
     ///
     /// # Panics
-    /// When it does not answer.
+    /// If dockerd does not respond.
     pub fn start_again(&mut self) {
         drop(fs::remove_file(self.name.folder().join("pid")));
         self.spawn();
     }
 
-    /// A power cut: it falls silent, and every process dies at once.
+    /// Simulates a power cut: disconnects the node and kills all its processes.
     pub fn power_off(&mut self) {
         self.lan.set_cable(&self.place, false);
         self.kill();
         self.name.end_everything();
     }
 
-    /// dockerd and what it started for itself.
+    /// Returns the PIDs of dockerd and its direct children.
     pub fn pids(&self) -> Vec<u32> {
         let Some(daemon) = &self.daemon else {
             return Vec::new();
@@ -116,27 +116,27 @@ impl Peer {
         std::iter::once(daemon.id()).chain(children).collect()
     }
 
-    /// Where it stands in its street.
+    /// Returns its address on the LAN.
     pub fn address(&self) -> IpAddr {
         self.place.address
     }
 
-    /// Bytes it has sent over its cable.
+    /// Returns the number of bytes that it has sent on the LAN.
     pub fn sent_bytes(&self) -> u64 {
         self.lan.sent_bytes(&self.place)
     }
 
-    /// The folder that survives a power cut.
+    /// Returns dockerd's data directory, which survives a power cut.
     pub fn data(&self) -> PathBuf {
         self.name.folder().join("d")
     }
 
-    /// What `-H` wants.
+    /// Returns the API endpoint as a value for `-H`.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
-    /// The API's socket.
+    /// Returns the path of the API socket.
     pub fn socket(&self) -> PathBuf {
         self.name.folder().join("docker.sock")
     }
@@ -151,7 +151,7 @@ impl Peer {
     /// Loads a sample image.
     ///
     /// # Panics
-    /// When it is not loaded.
+    /// If the load fails.
     pub fn load(&self, name: &str) {
         let mut command = Command::new(crate::docker());
         command.env("DOCKER_HOST", self.host());

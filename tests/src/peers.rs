@@ -1,5 +1,5 @@
-//! Several dockerds in one street, joined into a Docker swarm: what a cluster
-//! of boards is measured beside.
+//! Several dockerd instances on one LAN, joined into a Docker swarm as a baseline for skep
+//! clusters.
 
 use crate::lan::Lan;
 use crate::peer::Peer;
@@ -8,7 +8,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Five dockerds on two cores come up in this time.
+/// Timeout for forming the swarm, enough for five dockerds on two cores.
 const FORMING: Duration = Duration::from_secs(120);
 
 /// Nodes of one Docker swarm; the first ones are its managers.
@@ -17,10 +17,10 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// A swarm of so many managers and workers, every one of them ready.
+    /// Starts a swarm and waits until all its managers and workers are ready.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// If the swarm does not form.
     pub fn of(managers: usize, workers: usize) -> Self {
         let lan = Arc::new(Lan::new());
         let count = managers + workers;
@@ -46,10 +46,10 @@ impl Peers {
         Self { peers }
     }
 
-    /// Loads a sample image on every one.
+    /// Loads a sample image on every node.
     ///
     /// # Panics
-    /// When it is not loaded.
+    /// If a load fails.
     pub fn load(&self, image: &str) {
         for peer in &self.peers {
             peer.load(image);

@@ -1,4 +1,4 @@
-//! Running a program to its end, with a time limit and all it said.
+//! Runs programs to completion with a timeout and captures their output.
 
 use std::fmt;
 use std::io::{Read, Write};
@@ -8,40 +8,40 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A client command that takes longer hangs. Seconds.
+/// Default timeout. A client command that takes longer is considered hung.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// What a program said and how it ended.
+/// The output and exit status of a program.
 #[derive(Clone, Debug)]
 pub struct Ran {
     /// The command line, for messages.
     pub line: String,
-    /// Exit code; 128 and the signal's number when a signal ended it.
+    /// The exit code, or 128 plus the signal number if a signal killed the program.
     pub code: i32,
     /// Standard output.
     pub out: String,
     /// Standard error.
     pub err: String,
-    /// From start to end.
+    /// Elapsed time.
     pub took: Duration,
 }
 
 impl Ran {
-    /// Standard output without the space around it, of a program that succeeded.
+    /// Asserts success and returns the trimmed standard output.
     ///
     /// # Panics
-    /// When it did not.
+    /// If the program failed.
     #[track_caller]
     pub fn ok(&self) -> &str {
         assert!(self.code == 0, "should succeed: {self}");
         self.out.trim()
     }
 
-    /// Standard error without the space around it, of a program that failed.
+    /// Asserts failure and returns the trimmed standard error.
     ///
     /// # Panics
-    /// When it succeeded.
+    /// If the program succeeded.
     #[track_caller]
     pub fn fails(&self) -> &str {
         assert!(self.code != 0, "should fail: {self}");
@@ -51,24 +51,24 @@ impl Ran {
     /// Asserts the exit code.
     ///
     /// # Panics
-    /// When it is another.
+    /// If the exit code differs.
     #[track_caller]
     pub fn exits(&self, code: i32) -> &Self {
         assert!(self.code == code, "should exit with {code}: {self}");
         self
     }
 
-    /// Asserts that it failed and that its message holds `words`.
+    /// Asserts that the program failed and that its standard error contains `words`.
     ///
     /// # Panics
-    /// When it succeeded, or says something else.
+    /// If it succeeded or printed a different error.
     #[track_caller]
     pub fn refuses(&self, words: &str) {
         let said = self.fails();
         assert!(said.contains(words), "should say '{words}': {self}");
     }
 
-    /// Lines of standard output that are not empty.
+    /// Returns the non-blank lines of standard output.
     pub fn lines(&self) -> Vec<&str> {
         self.out
             .lines()
@@ -93,28 +93,28 @@ impl fmt::Display for Ran {
     }
 }
 
-/// Runs `command` to its end, a minute at most.
+/// Runs `command` to completion with a one-minute timeout.
 ///
 /// # Panics
-/// When it cannot be started, or does not end.
+/// If it cannot be started or times out.
 #[track_caller]
 pub fn run(command: &mut Command) -> Ran {
     run_for(PATIENCE, command)
 }
 
-/// Runs `command` to its end, `patience` at most.
+/// Runs `command` to completion with the timeout `patience`.
 ///
 /// # Panics
-/// When it cannot be started, or does not end.
+/// If it cannot be started or times out.
 #[track_caller]
 pub fn run_for(patience: Duration, command: &mut Command) -> Ran {
     finish(patience, command, None)
 }
 
-/// Runs `command` with `input` on its standard input.
+/// Runs `command` with `input` on its standard input and a one-minute timeout.
 ///
 /// # Panics
-/// When it cannot be started, or does not end within a minute.
+/// If it cannot be started or times out.
 #[track_caller]
 pub fn run_with_input(command: &mut Command, input: &[u8]) -> Ran {
     finish(PATIENCE, command, Some(input.to_vec()))
@@ -132,14 +132,15 @@ fn finish(patience: Duration, command: &mut Command, input: Option<Vec<u8>>) -> 
         .stdin(stdin)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    // A group of its own: a hung program's children hold its pipes open.
+    // Use a new process group so that a timeout also kills the children, which would hold the pipes
+    // open.
     command.process_group(0);
     let start = Instant::now();
     let mut child = command
         .spawn()
         .unwrap_or_else(|error| panic!("`{line}` does not start: {error}"));
     if let (Some(bytes), Some(mut pipe)) = (input, child.stdin.take()) {
-        // One that reads nothing closes the pipe; that is its own business.
+        // Ignore write errors, because the program may close its input without reading it.
         std::thread::spawn(move || drop(pipe.write_all(&bytes)));
     }
     let out = child.stdout.take().map(collect);
@@ -209,8 +210,8 @@ fn describe(command: &Command) -> String {
     line
 }
 
-/// Whether some file below a folder has a text in it. Layers of images are
-/// other people's, and not looked at.
+/// Returns whether any file below `folder` contains `text`. Skips image layers, whose content is
+/// not skep's.
 pub fn tells(folder: &Path, text: &str) -> bool {
     let grep = ["-r", "-q", "-F", "--exclude-dir=layers", "--", text];
     run(Command::new("grep").args(grep).arg(folder)).code == 0

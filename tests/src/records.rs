@@ -1,22 +1,22 @@
-//! The small files in which a node keeps who it is, as a test reads and changes them.
+//! Reads and writes the record files that hold a node's identity.
 
 use crate::board::Board;
 use std::fs;
 
 impl Board {
-    /// The latest time that a certificate proved to this board, in seconds
-    /// since 1970; its agent reads it at its next start.
+    /// Sets the latest time that certificates have proved to this node, in Unix seconds. The agent
+    /// reads it at its next start.
     ///
     /// # Panics
-    /// When it cannot be written.
+    /// If the record cannot be written.
     pub fn set_certificate_time(&self, seconds: u64) {
         self.write_record("clock", &serde_json::json!({"seen": seconds}));
     }
 
-    /// What the agent keeps in a file of its folder `node`.
+    /// Reads the record `name` from the agent's `node` directory.
     ///
     /// # Panics
-    /// When there is no such record.
+    /// If there is no such record.
     pub fn read_record(&self, name: &str) -> serde_json::Value {
         let record = fs::read_to_string(self.data().join("node").join(name));
         let record = record.expect("the record can be read");
@@ -24,10 +24,10 @@ impl Board {
         serde_json::from_str(body).expect("it is JSON")
     }
 
-    /// Replaces that, while the agent does not run.
+    /// Replaces a record. The agent must not be running.
     ///
     /// # Panics
-    /// When it cannot be written.
+    /// If the record cannot be written.
     pub fn write_record(&self, name: &str, body: &serde_json::Value) {
         let body = body.to_string();
         let sum = crc32c::crc32c(body.as_bytes());

@@ -98,7 +98,7 @@ pub fn check_runtime(shell: &dyn Fn(&str) -> Ran, scratch: &str) {
         let start =
             format!("D={scratch}/case{number}; mkdir -p $D; run() {{ skep run --rm \"$@\"; }}");
         let ran = shell(&format!("{start}; {{ {command}; }} 2>&1"));
-        // A short answer must be the whole output.
+        // A short expected value must match the whole output.
         let is_right = ran.out.trim() == *wanted || wanted.len() > 3 && ran.out.contains(wanted);
         if !is_right {
             wrong.push(format!("{command}\n  wanted: {wanted}\n  got: {}", ran.out));
