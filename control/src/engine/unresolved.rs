@@ -1,10 +1,10 @@
 //! Proposals whose leader lost its leadership before they were committed.
 //!
-//! Such an entry may still be committed by the next leader. The request waits
-//! until the log shows its fate, so that an election does not fail it.
+//! The next leader may still commit such an entry. The request waits until the log shows the
+//! outcome, so that an election does not fail it.
 //!
-//! Invariant: a request is refused with `NO_LEADER`, which allows a retry, only
-//! if its entry can never be committed.
+//! Invariant: a request is refused with `NO_LEADER`, which allows a retry, only if its entry can
+//! never be committed.
 
 use super::manager::{Manager, UNCLEAR};
 use super::*;
@@ -22,8 +22,7 @@ pub(super) struct Unresolved {
 }
 
 impl Manager {
-    /// Keeps the proposal under way, which was made in `term`, until it is
-    /// resolved or times out.
+    /// Keeps the pending proposal, which was made in `term`, until it is resolved or times out.
     pub(super) fn keep_proposal(&mut self, term: u64, now: Millis) {
         if let Some((number, Some((ticket, answer)))) = self.proposal.take() {
             self.unresolved.push(Unresolved {
@@ -53,8 +52,8 @@ impl Manager {
         }
     }
 
-    /// Refuses all of them, and the proposal under way: a snapshot has replaced
-    /// the entries that would show their fate.
+    /// Fails all unresolved proposals and the pending one, because a snapshot has replaced the
+    /// entries that would show their outcome.
     pub(super) fn abandon_unresolved(&mut self, effects: &mut Effects) {
         self.keep_proposal(0, Millis(0));
         for over in self.unresolved.drain(..) {

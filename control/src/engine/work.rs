@@ -1,39 +1,37 @@
-//! The spine's worker half: what the worker has come to is done and told in
-//! its order with the disk.
+//! The worker's part of the engine: orders the worker's steps and status updates relative to writes
+//! of the node log.
 //!
-//! **Invariant:** a step leaves after the record that it must not outlive, and
-//! an end is told to others, and planned upon, after the record that keeps it:
-//! a power cut in between would leave them knowing what this node does not.
-//! What is told of a start waits for no disk.
+//! Invariant: a step is released only after the record that it must not outlive is durable. A
+//! task's exit is reported and used for planning only once its record is durable. Otherwise a power
+//! loss would leave other nodes knowing more than this one. A task's start is reported without
+//! waiting for the disk.
 
 use super::*;
 
-/// Longest that routes of a restarted agent wait for what the leader and others
-/// say, in milliseconds: the last of four was heard after five seconds. The
-/// network gives up what it was told before after fifteen.
+/// Maximum time that a restarted agent delays its routes for the leader and the other nodes, in
+/// milliseconds. In a measurement, the last of four nodes took 5 s. The network drops the previous
+/// routes after 15 s.
 const OTHERS_MS_MAX: u64 = 8_000;
 
-/// What waits for the node's log.
+/// Work that waits for writes of the node log.
 #[derive(Default)]
 pub(super) struct Waiting {
-    /// Steps in order; those with a mark wait until the log has been written
-    /// so many times.
+    /// Steps in order, each with the number of log writes that must complete before its release.
     steps: VecDeque<(u64, Step)>,
     wanted: u64,
     pub(super) done: u64,
-    /// Whose end is not durable yet, with the mark of the write that makes it
-    /// so: nobody is told before, and no plan builds on it.
+    /// Assignments whose exit is not durable yet, with the number of the write that records it.
+    /// Until then the exit is neither reported nor used for planning.
     pub(super) untold: BTreeMap<AssignmentId, u64>,
-    /// When what this node was told of the cluster is to be written at the
-    /// latest; `None`: it is, or needs not be.
+    /// The deadline for persisting the bulletin. `None` if no write is needed.
     pub(super) bulletin_due: Option<Millis>,
-    /// How long routes wait at most for what others say; `None`: they do not.
+    /// The deadline until which routes wait for other nodes. `None` if they do not wait.
     pub(super) others_until: Option<Millis>,
 }
 
 impl Waiting {
-    /// While the network leads on as it was told before there is time. After a
-    /// boot it knows nothing, and what starts needs its names at once.
+    /// Returns the state at startup. Routes may wait only if the previous agent's are still in the
+    /// kernel. After a reboot there are none, and starting tasks need name resolution at once.
     pub(super) fn after_start(now: Millis, leads_on: bool) -> Self {
         Self {
             others_until: leads_on.then(|| now.plus(OTHERS_MS_MAX)),
@@ -41,13 +39,14 @@ impl Waiting {
         }
     }
 
-    /// This agent ends: until a leader is heard the next one knows only what is
-    /// written, and would close the ports of services that are not.
+    /// Makes a deferred bulletin write due now, because the agent is exiting. Until it reaches a
+    /// leader, the next agent knows only persisted services and would close the ports of the
+    /// others.
     pub(super) fn hurry(&mut self, now: Millis) {
         self.bulletin_due = self.bulletin_due.map(|due| due.min(now));
     }
 
-    /// Whether something is to start or to stop here.
+    /// Returns true if a step to prepare, start or stop a task is queued.
     pub(super) fn has_turn(&self) -> bool {
         use Step::{Prepare, Start, Stop};
         let mut steps = self.steps.iter();
@@ -56,7 +55,7 @@ impl Waiting {
 }
 
 impl Engine {
-    /// Takes what the worker has come to.
+    /// Collects the worker's records, steps and status changes. Returns true if anything changed.
     pub(super) fn collect(&mut self) -> bool {
         let out = self.worker.take();
         let has_news = !out.changed.is_empty() || !out.records.is_empty();
@@ -67,7 +66,7 @@ impl Engine {
             self.waiting.wanted = self.node_writes_started() + 1;
         }
         for step in out.steps {
-            // Behind what waits already: steps of a task keep their order.
+            // Append to the queue, so that the steps of a task keep their order.
             self.waiting.steps.push_back((self.waiting.wanted, step));
         }
         for id in out.changed {
@@ -95,7 +94,7 @@ impl Engine {
         has_news
     }
 
-    /// A task here uses more or less than before.
+    /// Publishes a change in a local task's resource usage.
     fn took_load(&mut self, id: AssignmentId) {
         self.reporter.note_seen(&id);
         if let Some(lead) = self.manager.as_mut().and_then(|of| of.lead.as_mut()) {
@@ -105,7 +104,7 @@ impl Engine {
         }
     }
 
-    /// What is seen of one here is what others may know.
+    /// Publishes a local assignment's state to the reporter, the planner and the view.
     fn saw(&mut self, id: AssignmentId) {
         self.reporter.note_seen(&id);
         if let Some(lead) = self.manager.as_mut().and_then(|of| of.lead.as_mut()) {
@@ -121,19 +120,19 @@ impl Engine {
         }
     }
 
-    /// Writes of the node's log that are durable or under way.
+    /// Returns the number of node log writes that are durable or in flight.
     fn node_writes_started(&self) -> u64 {
         self.waiting.done + u64::from(self.node_disk.is_under_way())
     }
 
-    /// Whether there are steps whose records are durable.
+    /// Returns true if a queued step's records are durable.
     pub(super) fn has_steps(&self) -> bool {
         let done = self.waiting.done;
         let first = self.waiting.steps.front();
         first.is_some_and(|(mark, _)| *mark <= done)
     }
 
-    /// Takes them out.
+    /// Moves the steps whose records are durable into `effects`.
     pub(super) fn release(&mut self, effects: &mut Effects) {
         let done = self.waiting.done;
         while let Some((_, step)) = self.waiting.steps.pop_front_if(|(mark, _)| *mark <= done) {
@@ -142,7 +141,7 @@ impl Engine {
     }
 }
 
-/// Whose end a record keeps.
+/// Returns the assignment if `record` contains an attempt that has ended.
 fn ended(record: &NodeRecord) -> Option<&AssignmentId> {
     let NodeRecord::Seen {
         assignment, seen, ..

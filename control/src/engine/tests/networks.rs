@@ -1,4 +1,4 @@
-//! Networks and addresses as one node's operator gets them.
+//! Tests of networks, address allocation and routes.
 
 use super::net::{Net, id};
 use super::*;
@@ -36,7 +36,7 @@ fn kept<'a>(node: &'a Node, id: &NetworkId) -> &'a Network {
 }
 
 #[test]
-fn what_a_network_leaves_open_is_decided_and_never_changes() {
+fn unspecified_subnets_gateways_and_vnis_are_allocated_at_creation() {
     let mut node = Node::swarm();
     let one = made(network(&mut node, "one", |_| {}));
     let two = made(network(&mut node, "two", |spec| {
@@ -64,7 +64,7 @@ fn what_a_network_leaves_open_is_decided_and_never_changes() {
 }
 
 #[test]
-fn subnets_that_nobody_chose_keep_out_of_the_boards_lan() {
+fn automatic_subnets_avoid_the_nodes_lan() {
     let first = |node: &Node, name: &str| {
         let network = node.engine.view().state().network_named(name).cloned();
         network.unwrap().spec.ipam.config[0].subnet.clone()
@@ -83,7 +83,7 @@ fn subnets_that_nobody_chose_keep_out_of_the_boards_lan() {
     assert_eq!(first(&node, "ingress"), "10.0.1.0/24");
     made(network(&mut node, "next", |_| {}));
     assert_eq!(first(&node, "next"), "10.0.2.0/24");
-    // Who names one has a reason.
+    // An explicit subnet is accepted even if it overlaps the LAN.
     made(network(&mut node, "own", |spec| {
         subnet(spec, "10.0.0.0/24")
     }));
@@ -91,7 +91,7 @@ fn subnets_that_nobody_chose_keep_out_of_the_boards_lan() {
 }
 
 #[test]
-fn a_wrong_network_is_refused_in_dockers_words() {
+fn invalid_networks_are_rejected_with_dockers_messages() {
     let mut node = Node::swarm();
     made(network(&mut node, "one", |spec| {
         subnet(spec, "10.9.0.0/24")
@@ -126,7 +126,7 @@ fn a_wrong_network_is_refused_in_dockers_words() {
 }
 
 #[test]
-fn exhausted_pools_are_told_in_dockers_words() {
+fn pool_exhaustion_is_reported_with_dockers_message() {
     let mut node = Node::new();
     let init = SwarmInit {
         default_addr_pool: vec!["10.200.0.0/23".into()],
@@ -144,7 +144,7 @@ fn exhausted_pools_are_told_in_dockers_words() {
 }
 
 #[test]
-fn a_network_that_each_node_has_by_itself_names_its_settings() {
+fn macvlan_requires_config_from_and_overlay_rejects_it() {
     let mut node = Node::swarm();
     let from = |spec: &mut NetworkSpec, driver: &str| {
         spec.driver = driver.into();
@@ -170,7 +170,7 @@ fn a_network_that_each_node_has_by_itself_names_its_settings() {
 }
 
 #[test]
-fn a_published_service_needs_the_ingress_network_and_keeps_it() {
+fn published_services_require_the_ingress_network_and_block_its_removal() {
     let mut node = Node::swarm();
     let publish = |spec: &mut ServiceSpec| {
         spec.endpoint_spec = Some(EndpointSpec {
@@ -218,7 +218,7 @@ fn a_published_service_needs_the_ingress_network_and_keeps_it() {
 }
 
 #[test]
-fn containers_are_attached_and_let_go() {
+fn containers_attach_to_and_detach_from_networks() {
     let mut node = Node::swarm();
     made(network(&mut node, "closed", |spec| spec.attachable = false));
     let id = made(network(&mut node, "open", |spec| {
@@ -323,7 +323,7 @@ fn a_fixed_address_is_for_one_task_at_a_time() {
         let outcome = node.try_create("other", |spec| fixed(spec, ip));
         assert_eq!(refused(outcome).0, 400, "{ip}");
     }
-    // As people number them: no virtual address comes between.
+    // Users assign low addresses in sequence, so VIPs must not take them.
     for last in [2, 3, 4, 51] {
         let ip = format!("10.9.0.{last}");
         node.create(&format!("s{last}"), |spec| fixed(spec, &ip));
@@ -335,7 +335,7 @@ fn a_fixed_address_is_for_one_task_at_a_time() {
 }
 
 #[test]
-fn an_overlays_largest_packet_is_one_that_there_may_be() {
+fn rejects_an_invalid_overlay_mtu() {
     let mut node = Node::swarm();
     for mtu in ["x", "10", "70000"] {
         let outcome = network(&mut node, "net", |spec| {
@@ -346,7 +346,7 @@ fn an_overlays_largest_packet_is_one_that_there_may_be() {
 }
 
 #[test]
-fn a_label_has_callers_prefer_tasks_beside_them() {
+fn the_balance_label_makes_a_service_prefer_local_backends() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     node.create("near", |spec| {
@@ -359,7 +359,7 @@ fn a_label_has_callers_prefer_tasks_beside_them() {
 }
 
 #[test]
-fn addresses_outlive_the_leader_that_gave_them() {
+fn allocated_addresses_survive_leader_changes() {
     let mut net = Net::of(3, 1);
     net.create_with("web", 4, |spec| {
         spec.task_template.placement = Some(Placement {
@@ -396,8 +396,8 @@ fn addresses_outlive_the_leader_that_gave_them() {
     }
 }
 
-/// Its agent has just begun: the network keeps the routes of before until it is
-/// told others, and those lead to the only service, too.
+/// Asserts that a freshly restarted agent emits only routes that include the only service and its
+/// remote backends. Until it emits any, the previous routes stay in the kernel.
 fn closes_no_way_to_others(net: &mut Net, number: usize) {
     for _ in 0..9_000 {
         let told = net.node(number).routes.clone();
@@ -410,8 +410,8 @@ fn closes_no_way_to_others(net: &mut Net, number: usize) {
 }
 
 #[test]
-fn a_restarted_agent_closes_no_way_to_others_before_they_are_heard() {
-    // Most nodes run something, or none but one.
+fn a_restarted_agent_keeps_remote_backends_while_it_waits_for_gossip() {
+    // Either most nodes run a task, or only one does.
     for replicas in [4, 1] {
         let mut net = Net::of(3, 1);
         net.create_with("web", replicas, published);
@@ -426,9 +426,9 @@ fn a_restarted_agent_closes_no_way_to_others_before_they_are_heard() {
     }
 }
 
-/// Its card does not know of the service yet.
+/// The service is not in the node's log yet.
 #[test]
-fn a_killed_agent_closes_no_way_to_a_young_service() {
+fn a_killed_agent_keeps_the_routes_of_a_recently_created_service() {
     let mut net = Net::of(3, 1);
     net.create_with("web", 1, published);
     net.run(1_000);
@@ -441,7 +441,7 @@ fn a_killed_agent_closes_no_way_to_a_young_service() {
 }
 
 #[test]
-fn an_agent_that_ended_in_order_leaves_word_of_young_services() {
+fn a_clean_shutdown_persists_recently_created_services() {
     let mut net = Net::of(3, 1);
     net.create_with("web", 1, published);
     net.run(1_000);
@@ -456,23 +456,23 @@ fn an_agent_that_ended_in_order_leaves_word_of_young_services() {
 }
 
 #[test]
-fn who_leaves_right_after_a_restart_leads_nowhere() {
+fn leaving_right_after_a_restart_clears_the_routes() {
     let mut net = Net::of(3, 1);
     net.create_with("web", 1, published);
     net.run(1_000);
     let told = net.node(4).routes.clone();
     assert_eq!(told.services.len(), 1);
     net.restart(4);
-    // The network's, until it is told others.
+    // These routes are still in the kernel until the engine emits new ones.
     net.node(4).routes = told;
     let leave = Request::SwarmLeave { force: true };
     assert_eq!(net.ask_at(4, leave), Ok(Answer::Done));
     assert_eq!(net.node(4).routes, Routes::default());
 }
 
-/// What runs on a board runs on while its agent is replaced.
+/// A node's tasks keep running while its agent is replaced.
 #[test]
-fn others_lead_to_a_board_whose_agent_restarts() {
+fn other_nodes_keep_routing_to_a_node_whose_agent_restarts() {
     let mut net = Net::of(3, 1);
     net.create_with("web", 1, published);
     net.run(10_000);

@@ -1,12 +1,12 @@
-//! What a node sees reaches its leader, and is not undone by what it saw before.
+//! Tests that a node's reports reach the leader and that older reports do not override them.
 
 use super::net::{Net, addr, id};
 use super::*;
 use crate::wire::Report;
 
-/// As after a cut: it took its leader for dead, which has nothing new to tell it.
+/// As after a partition: the node considered its leader dead, and the leader has no update to send.
 #[test]
-fn who_reports_to_a_manager_that_does_not_lead_finds_the_one_that_does() {
+fn a_node_that_reports_to_a_follower_finds_the_leader() {
     for (remembers, most_ms) in [(true, 2_000), (false, 70_000)] {
         let mut net = Net::of(3, 1);
         net.run(5_000);
@@ -23,9 +23,10 @@ fn who_reports_to_a_manager_that_does_not_lead_finds_the_one_that_does() {
     }
 }
 
-/// Large messages travel beside small ones, and a node may have two connections.
+/// Reports can be reordered: large messages travel separately from small ones, and a node may have
+/// two connections.
 #[test]
-fn a_report_that_was_overtaken_is_not_heard() {
+fn an_out_of_order_report_is_ignored() {
     let mut net = Net::of(1, 1);
     net.run(2_000);
     let mut is_heard = |start: u64, count: u64| {
@@ -49,9 +50,9 @@ fn a_report_that_was_overtaken_is_not_heard() {
     assert!(is_heard(0, 9) && is_heard(0, 1), "so was an older one");
 }
 
-/// The last that the leader heard of it is an attempt that is over.
+/// The last state that the leader received is a finished attempt.
 #[test]
-fn a_fenced_task_has_no_successor_while_its_node_may_try_again() {
+fn a_fenced_task_is_not_replaced_while_its_node_may_restart_it() {
     let mut net = Net::of(1, 2);
     net.create_with("only", 1, |spec| {
         spec.labels.insert(FENCE_LABEL.into(), "true".into());

@@ -1,10 +1,10 @@
-//! What one node answers to its operator.
+//! Tests of API requests and their responses.
 
 use super::net::Net;
 use super::*;
 
 #[test]
-fn tasks_log_as_the_swarm_says_unless_their_service_does() {
+fn tasks_use_the_swarms_log_driver_unless_their_service_sets_one() {
     let mut node = Node::swarm();
     let driver = |name: &str| {
         Some(Driver {
@@ -36,7 +36,7 @@ fn tasks_log_as_the_swarm_says_unless_their_service_does() {
 }
 
 #[test]
-fn without_a_swarm_everything_is_refused_as_docker_does() {
+fn requests_without_a_swarm_fail_with_dockers_errors() {
     let mut node = Node::new();
     let (status, message) = refused(node.try_create("web", |_| {}));
     assert_eq!(status, 503);
@@ -68,7 +68,7 @@ fn init_makes_a_cluster_with_dockers_defaults() {
 }
 
 #[test]
-fn the_last_manager_leaves_only_by_force_and_takes_everything_along() {
+fn the_last_manager_leaves_only_by_force_and_erases_all_state() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let task = node.newest();
@@ -122,7 +122,7 @@ fn a_port_is_published_at_one_address_and_free_at_others() {
         let outcome = node.try_create("z", |spec| spec.endpoint_spec = publish(host));
         assert_eq!(outcome.is_ok(), status == 0, "{host}: {outcome:?}");
     }
-    // Which addresses an interface has, each node knows.
+    // Only each node knows an interface's addresses, so an interface name conflicts too.
     let outcome = node.try_create("v", |spec| spec.endpoint_spec = publish("eth0"));
     assert_eq!(refused(outcome).0, 400);
     let outcome = node.try_create("w", |spec| {
@@ -134,7 +134,7 @@ fn a_port_is_published_at_one_address_and_free_at_others() {
 }
 
 #[test]
-fn service_requests_are_refused_in_dockers_words() {
+fn invalid_service_requests_fail_with_dockers_messages() {
     let mut node = Node::swarm();
     let publish = |mode: &str| {
         let port = PortConfig {
@@ -190,7 +190,7 @@ fn service_requests_are_refused_in_dockers_words() {
 }
 
 #[test]
-fn a_port_of_a_process_is_refused_unless_the_service_has_it() {
+fn a_port_used_by_a_host_process_is_rejected_unless_already_published() {
     let mut node = Node::swarm();
     let publish = |number: u32, mode: &str| {
         let port = PortConfig {
@@ -248,7 +248,7 @@ fn warnings(outcome: Result<Answer, Refusal>) -> Vec<String> {
 }
 
 #[test]
-fn a_port_of_some_nodes_processes_is_published_on_the_others() {
+fn a_port_in_use_on_some_nodes_is_published_on_the_others() {
     let mut net = Net::of(1, 5);
     for number in 1..=5 {
         let listener = |port: u16| Listener {
@@ -302,7 +302,7 @@ fn a_port_of_some_nodes_processes_is_published_on_the_others() {
 }
 
 #[test]
-fn an_open_port_is_chosen_once_and_kept() {
+fn an_automatic_published_port_is_stable_across_updates() {
     let mut node = Node::swarm();
     node.create("web", |spec| {
         let port = PortConfig {
@@ -338,7 +338,7 @@ fn an_open_port_is_chosen_once_and_kept() {
 }
 
 #[test]
-fn a_network_in_use_names_its_users() {
+fn removing_a_network_in_use_names_the_service() {
     let mut node = Node::swarm();
     let spec = NetworkSpec {
         name: "back".into(),
@@ -376,7 +376,7 @@ fn a_network_in_use_names_its_users() {
 }
 
 #[test]
-fn tokens_rotate_one_by_one() {
+fn join_tokens_rotate_independently() {
     let mut node = Node::swarm();
     let cluster = node.engine.view().cluster().unwrap().clone();
     node.ask(Request::SwarmUpdate {
@@ -394,7 +394,7 @@ fn tokens_rotate_one_by_one() {
 }
 
 #[test]
-fn an_authority_outside_speaks_cfssl_over_tls() {
+fn an_external_ca_must_use_cfssl_over_https() {
     let mut node = Node::swarm();
     let cluster = node.engine.view().cluster().unwrap().clone();
     let mut name = |protocol: &str, url: &str| {
@@ -417,10 +417,10 @@ fn an_authority_outside_speaks_cfssl_over_tls() {
     name("cfssl", "https://ca").unwrap();
 }
 
-/// Each rotation adds what the authority before it signed; the end of the last
-/// one takes all of it away.
+/// Each rotation adds a certificate cross-signed by the previous CA. Retiring the old CAs removes
+/// them all.
 #[test]
-fn a_rotation_keeps_what_the_old_authority_signed_until_it_is_over() {
+fn ca_rotation_keeps_cross_certificates_until_the_old_cas_are_retired() {
     let mut node = Node::swarm();
     let mut rotate = |to: &str, cross: &str| {
         node.ask(Request::CaRotate(Box::new(CaRotate {
@@ -434,7 +434,7 @@ fn a_rotation_keeps_what_the_old_authority_signed_until_it_is_over() {
     };
     assert_eq!(rotate("B", "B by A").ca_crosses_pem, ["B by A"]);
     assert_eq!(rotate("C", "C by B").ca_crosses_pem, ["C by B", "B by A"]);
-    // Where none could be made, what there is goes on to serve.
+    // A rotation without a cross-signed certificate keeps the existing ones.
     assert_eq!(rotate("D", "").ca_crosses_pem, ["C by B", "B by A"]);
     rotate("E", "E by D");
     let after = rotate("F", "F by E");
@@ -473,7 +473,7 @@ fn the_last_manager_is_neither_demoted_nor_removed() {
 }
 
 #[test]
-fn events_tell_of_objects() {
+fn service_changes_emit_events_that_a_restart_does_not_replay() {
     let mut node = Node::swarm();
     node.events.clear();
     node.create("web", |spec| {
@@ -500,7 +500,7 @@ fn events_tell_of_objects() {
 }
 
 #[test]
-fn a_rollback_by_hand_goes_back_once() {
+fn a_manual_rollback_restores_the_previous_spec() {
     let mut node = Node::swarm();
     node.create("web", |spec| {
         spec.mode.replicated = Some(ReplicatedService { replicas: Some(0) });

@@ -1,4 +1,4 @@
-//! Who manages: made by promotion, unmade by demotion, leaving and removal.
+//! Tests of manager promotion, demotion, leaving and removal.
 
 use super::net::{Net, id};
 use super::*;
@@ -31,9 +31,9 @@ fn roles_change_while_the_cluster_works() {
     );
 }
 
-/// What `node ls` shows as a manager asks for `--force` when it is to leave.
+/// A node that `node ls` shows as a manager must require `--force` to leave.
 #[test]
-fn who_is_shown_as_a_manager_knows_that_it_is_one() {
+fn a_node_is_shown_as_a_manager_only_once_it_acts_as_one() {
     let mut net = Net::of(2, 1);
     net.change_role(3, NodeRole::Manager).unwrap();
     let (mut is_shown, mut was_early) = (false, false);
@@ -63,7 +63,7 @@ fn a_demotion_that_loses_the_quorum_is_refused() {
 }
 
 #[test]
-fn a_manager_that_leaves_is_put_out_first() {
+fn a_leaving_manager_is_removed_from_raft_first() {
     let mut net = Net::of(3, 0);
     let leader = net.leader();
     let (status, message) = refused(net.ask_at(leader, Request::SwarmLeave { force: false }));
@@ -84,7 +84,7 @@ fn a_manager_that_leaves_is_put_out_first() {
 }
 
 #[test]
-fn a_goodbye_that_comes_late_is_taken_back() {
+fn a_live_node_refutes_a_late_leave_message() {
     let mut net = Net::of(1, 2);
     net.run(2_000);
     let heard = Heard::Received {
@@ -105,7 +105,7 @@ fn a_goodbye_that_comes_late_is_taken_back() {
     );
 }
 
-/// Its part in the agreement ends a moment after the demotion was answered.
+/// Its Raft membership ends shortly after the demotion request returns.
 #[test]
 fn a_demoted_manager_leaves_like_a_worker_at_once() {
     let mut net = Net::of(3, 0);
@@ -132,9 +132,9 @@ fn a_demoted_manager_leaves_like_a_worker_at_once() {
     assert_eq!(net.ask(Request::Barrier), Ok(Answer::Done));
 }
 
-/// The others wait for nobody's card.
+/// The other managers must not wait for one node's disk.
 #[test]
-fn a_leader_whose_disk_is_full_hands_over() {
+fn a_leader_with_a_full_disk_transfers_leadership() {
     let mut net = Net::of(3, 0);
     let full = net.leader();
     net.node(full).is_full = true;
@@ -156,7 +156,7 @@ fn a_leader_whose_disk_is_full_hands_over() {
 }
 
 #[test]
-fn who_cannot_write_its_first_entry_as_the_leader_hands_over_too() {
+fn a_new_leader_that_cannot_write_its_first_entry_transfers_leadership() {
     let mut net = Net::of(3, 0);
     let term = |net: &mut Net, number| {
         let manager = net.node(number).engine.manager.as_ref();
@@ -171,14 +171,14 @@ fn who_cannot_write_its_first_entry_as_the_leader_hands_over_too() {
             break next;
         }
     };
-    // Its vote for itself is the last thing that it took.
+    // Its vote for itself is the last write that succeeds.
     net.node(next).is_full = true;
     net.run(9_000);
     assert_ne!(net.leader(), next);
 }
 
 #[test]
-fn a_manager_that_was_removed_takes_no_part_any_more() {
+fn a_removed_manager_stops_its_tasks_and_erases_its_log() {
     let mut net = Net::of(3, 0);
     net.create("web", 3);
     net.run(1_000);

@@ -1,4 +1,4 @@
-//! A task on one node: from its first step to its successor.
+//! Tests of the task lifecycle on one node, from preparation to replacement.
 
 use super::*;
 
@@ -53,7 +53,7 @@ fn a_dead_task_is_followed_by_another_attempt_after_the_delay() {
 }
 
 #[test]
-fn a_missing_image_is_said_and_not_spun_on() {
+fn a_missing_image_is_reported_and_retried_with_backoff() {
     let mut node = Node::swarm();
     node.create("web", |spec| {
         spec.task_template.restart_policy = Some(RestartPolicy {
@@ -76,7 +76,7 @@ fn a_missing_image_is_said_and_not_spun_on() {
 }
 
 #[test]
-fn an_image_that_comes_is_said_and_its_name_told_to_who_runs_it() {
+fn image_fetch_progress_is_shown_and_image_use_is_tracked_per_node() {
     let mut node = Node::swarm();
     let own = node.engine.view().node_id().cloned().expect("a member");
     assert!(!node.engine.view().runs_image(&own, "far:1"));
@@ -113,7 +113,7 @@ fn an_image_that_comes_is_said_and_its_name_told_to_who_runs_it() {
 }
 
 #[test]
-fn an_image_is_missed_while_a_service_would_go_back_to_it() {
+fn an_image_is_needed_while_a_current_or_previous_spec_uses_it() {
     let mut node = Node::swarm();
     let missed = |node: &Node| {
         let view = node.engine.view();
@@ -136,7 +136,7 @@ fn an_image_is_missed_while_a_service_would_go_back_to_it() {
 }
 
 #[test]
-fn the_policy_ends_the_attempts() {
+fn max_attempts_limits_restarts_until_the_next_revision() {
     let mut node = Node::swarm();
     node.create("web", |spec| {
         spec.task_template.restart_policy = Some(RestartPolicy {
@@ -192,7 +192,7 @@ fn history_is_kept_within_the_limit() {
 }
 
 #[test]
-fn a_global_service_says_which_nodes_have_no_room_for_it() {
+fn a_global_service_shows_a_pending_task_on_nodes_without_resources() {
     let mut node = Node::swarm();
     node.create("agent", |spec| {
         spec.mode.global = Some(Empty {});
@@ -225,7 +225,7 @@ fn a_global_service_says_which_nodes_have_no_room_for_it() {
 }
 
 #[test]
-fn health_decides_when_a_task_runs_and_when_it_is_over() {
+fn a_task_runs_once_healthy_and_is_stopped_when_unhealthy() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let task = node.newest();
@@ -271,7 +271,7 @@ fn health_decides_when_a_task_runs_and_when_it_is_over() {
 }
 
 #[test]
-fn an_agent_that_comes_back_goes_on_with_what_runs() {
+fn a_restarted_agent_adopts_running_tasks() {
     let mut node = Node::swarm();
     node.create("web", |spec| {
         spec.mode.replicated = Some(ReplicatedService { replicas: Some(3) });
@@ -285,9 +285,9 @@ fn an_agent_that_comes_back_goes_on_with_what_runs() {
     let mut states = node.states();
     states.sort();
     let wanted = [
-        // Never prepared, as far as the executor knows: the same attempt.
+        // The executor did not find this task, so the same attempt is prepared again.
         TaskState::Preparing,
-        // The one after the one that ended.
+        // The replacement for the task that exited.
         TaskState::Preparing,
         TaskState::Running,
         TaskState::Failed,
@@ -309,7 +309,7 @@ fn an_agent_that_comes_back_goes_on_with_what_runs() {
 }
 
 #[test]
-fn what_went_down_with_the_machine_starts_at_once() {
+fn a_task_lost_in_a_reboot_restarts_without_delay() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let task = node.newest();
@@ -326,7 +326,7 @@ fn what_went_down_with_the_machine_starts_at_once() {
 }
 
 #[test]
-fn a_node_without_its_manager_starts_what_it_was_told() {
+fn a_node_restarts_its_assignments_without_a_manager() {
     let mut node = Node::swarm();
     node.create("web", |_| {});
     let task = node.newest();

@@ -1,11 +1,11 @@
-//! What boards, cards and cables do to a cluster, and what must hold.
+//! Tests of cluster behavior under node, disk and network faults.
 
 use super::net::{COPY, Net, id};
 use super::*;
 use crate::wire::Report;
 
 #[test]
-fn a_copied_card_is_named_and_the_younger_stands_down() {
+fn a_cloned_node_is_reported_and_the_clone_stops_its_tasks() {
     let mut net = Net::of(3, 1);
     net.create("web", 4);
     net.run(15_000);
@@ -28,7 +28,7 @@ fn a_copied_card_is_named_and_the_younger_stands_down() {
 }
 
 #[test]
-fn an_old_card_neither_votes_nor_brings_anything_back() {
+fn a_manager_restored_from_an_old_disk_rejoins_without_reviving_old_state() {
     let mut net = Net::of(3, 0);
     net.create("old", 3);
     net.run(1_000);
@@ -52,12 +52,12 @@ fn an_old_card_neither_votes_nor_brings_anything_back() {
 }
 
 #[test]
-fn the_only_manager_leads_its_workers_again_from_an_old_card() {
+fn workers_follow_a_sole_manager_restored_from_an_old_disk() {
     let mut net = Net::of(1, 2);
     net.create("web", 3);
     net.run(1_000);
     let card = net.card(1);
-    // Terms go on by a random number with each start.
+    // Each start raises the term by a random amount.
     for _ in 0..5 {
         net.cut(1);
         net.power(1);
@@ -73,7 +73,7 @@ fn the_only_manager_leads_its_workers_again_from_an_old_card() {
 }
 
 #[test]
-fn a_follower_that_lags_behind_the_log_gets_the_tables() {
+fn a_follower_behind_the_compacted_log_catches_up() {
     let mut net = Net::of(3, 0);
     let cluster = net.node(1).engine.view().cluster().unwrap().clone();
     net.ask(snapshots_every(10, &cluster)).unwrap();
@@ -95,14 +95,14 @@ fn a_follower_that_lags_behind_the_log_gets_the_tables() {
     let leaders = net.node(leader).engine.state.clone();
     assert_eq!(leaders.services().count(), 61);
     assert_eq!(net.node(3).engine.state, leaders);
-    // And it can lead with them.
+    // The cluster must keep working after the leader fails.
     net.cut(leader);
     net.run(3_000);
     net.create("last", 0);
 }
 
 #[test]
-fn an_update_goes_on_under_another_leader() {
+fn a_rolling_update_continues_under_a_new_leader() {
     let mut net = Net::of(3, 2);
     net.create_with("web", 6, |spec| {
         spec.update_config = Some(UpdateConfig {
@@ -148,14 +148,14 @@ fn an_update_goes_on_under_another_leader() {
 }
 
 #[test]
-fn what_is_to_be_planned_while_the_lead_is_handed_over_waits() {
+fn changes_during_a_leadership_transfer_are_planned_afterwards() {
     let mut net = Net::of(3, 0);
     let leader = net.leader();
     let mut about = about();
     about.hostname = "other".into();
     let node = net.node(leader);
     node.input(Input::Stopping);
-    // It goes into the tables, and nothing can be proposed now.
+    // The description must be committed, but proposals fail during the transfer.
     node.input(Input::Describe(about));
     net.run(3_000);
     assert_ne!(net.leader(), leader);
@@ -163,7 +163,7 @@ fn what_is_to_be_planned_while_the_lead_is_handed_over_waits() {
 }
 
 #[test]
-fn who_leads_no_more_does_not_say_that_it_does() {
+fn a_former_leader_does_not_report_itself_as_the_leader() {
     let mut net = Net::of(3, 0);
     let leader = net.leader();
     net.node(leader).input(Input::Stopping);
@@ -176,7 +176,7 @@ fn who_leads_no_more_does_not_say_that_it_does() {
 }
 
 #[test]
-fn who_only_the_leader_does_not_reach_soon_gets_nothing_new() {
+fn a_node_that_the_leader_cannot_reach_gets_no_new_tasks() {
     let mut net = Net::of(3, 2);
     let leader = net.leader();
     net.part(leader, 5);
@@ -198,7 +198,7 @@ fn who_only_the_leader_does_not_reach_soon_gets_nothing_new() {
 }
 
 #[test]
-fn what_never_got_to_its_node_goes_elsewhere_and_what_did_stays() {
+fn undelivered_tasks_are_rescheduled_and_delivered_ones_stay() {
     let mut net = Net::of(3, 2);
     net.create("old", 5);
     net.run(2_000);
@@ -216,7 +216,7 @@ fn what_never_got_to_its_node_goes_elsewhere_and_what_did_stays() {
 }
 
 #[test]
-fn what_only_others_know_to_run_stays() {
+fn tasks_known_only_through_gossip_are_not_rescheduled() {
     let mut net = Net::of(3, 2);
     net.create("web", 5);
     net.run(2_000);
@@ -224,7 +224,7 @@ fn what_only_others_know_to_run_stays() {
     for other in (1..=3).filter(|of| *of != leader) {
         net.part(other, 5);
     }
-    // Nobody has told the next leader what runs there.
+    // The next leader has no report of the tasks on that node.
     net.node(leader).input(Input::Stopping);
     net.run(30_000);
     assert_ne!(net.leader(), leader);
@@ -232,7 +232,7 @@ fn what_only_others_know_to_run_stays() {
 }
 
 #[test]
-fn a_node_that_is_back_soon_is_waited_for_and_a_crash_is_not() {
+fn tasks_wait_for_an_announced_restart_but_not_for_a_crash() {
     for (is_announced, is_back) in [(true, true), (true, false), (false, false)] {
         let mut net = Net::of(3, 2);
         net.create("web", 5);
@@ -246,7 +246,7 @@ fn a_node_that_is_back_soon_is_waited_for_and_a_crash_is_not() {
         net.cut(4);
         net.run(10_000);
         let row = net.row(4);
-        // Whoever leads from now on has heard it, too.
+        // The next leader also knows of the announcement.
         let leader = net.leader();
         net.node(leader).input(Input::Stopping);
         net.run(2_000);
@@ -263,7 +263,7 @@ fn a_node_that_is_back_soon_is_waited_for_and_a_crash_is_not() {
             net.power(4);
             net.run(3_000);
             assert_eq!(net.spread(), [1; 5]);
-            // A crash is one again, however soon after.
+            // A later crash is treated as a crash, however soon it follows.
             net.cut(4);
             net.run(8_000);
         } else {
@@ -277,7 +277,7 @@ fn a_node_that_is_back_soon_is_waited_for_and_a_crash_is_not() {
 }
 
 #[test]
-fn long_heartbeats_have_tasks_wait_for_a_silent_node() {
+fn a_long_heartbeat_period_delays_rescheduling_from_a_silent_node() {
     let mut net = Net::of(3, 2);
     let leader = net.leader();
     let cluster = net.node(leader).engine.view().cluster().unwrap().clone();
@@ -289,7 +289,7 @@ fn long_heartbeats_have_tasks_wait_for_a_silent_node() {
     assert_eq!(net.spread(), [1; 5]);
     net.cut(4);
     net.run(8_000);
-    // Whoever leads from now on waits, too, and for longer than it would anyway.
+    // The next leader also waits, longer than it would by default.
     let leader = net.leader();
     net.node(leader).input(Input::Stopping);
     net.run(14_000);
@@ -308,12 +308,12 @@ fn long_heartbeats_have_tasks_wait_for_a_silent_node() {
 }
 
 #[test]
-fn while_one_is_waited_for_the_tasks_of_another_do_not_go_there() {
+fn tasks_are_not_rescheduled_to_a_node_that_is_restarting() {
     let mut net = Net::of(1, 2);
     net.create("web", 3);
     net.run(2_000);
     net.cut(3);
-    // It stops before that is noticed, and is missed itself after it was.
+    // Node 2 stops before the failure of node 3 is detected, and is itself detected later.
     net.run(1_500);
     net.node(2).input(Input::BackSoon);
     net.run(300);
@@ -362,9 +362,9 @@ fn an_isolated_singleton_stops_before_another_starts() {
     }
 }
 
-/// A slow board needs some seconds to replace its agent.
+/// A slow node needs several seconds to replace its agent.
 #[test]
-fn an_agent_that_ends_leaves_a_fenced_task_its_whole_lease() {
+fn a_stopping_agent_renews_the_lease_of_fenced_tasks() {
     for (workers, ends) in [(1, Input::BackSoon), (0, Input::Stopping)] {
         let mut net = Net::of(1, workers);
         net.create_with("only", 1, |spec| {
@@ -391,7 +391,7 @@ fn an_agent_that_ends_leaves_a_fenced_task_its_whole_lease() {
 }
 
 #[test]
-fn a_node_is_not_removed_while_it_may_run_what_is_fenced() {
+fn a_node_cannot_be_removed_while_it_may_run_a_fenced_task() {
     for sticky in ["false", "true"] {
         let mut net = Net::of(1, 2);
         net.create_with("only", 1, |spec| {
@@ -420,7 +420,7 @@ fn a_node_is_not_removed_while_it_may_run_what_is_fenced() {
             net.run(100);
         }
         net.run(100);
-        // It has not stopped yet, and there is nothing to drain any more.
+        // The task may still be running, and there is nothing left to drain.
         let why = |net: &mut Net| refused(net.ask(remove.clone())).1;
         while why(&mut net).contains("drain the node") {
             net.run(100);
@@ -431,7 +431,7 @@ fn a_node_is_not_removed_while_it_may_run_what_is_fenced() {
 }
 
 #[test]
-fn what_others_run_is_written_with_what_a_node_runs_itself() {
+fn remote_services_are_persisted_only_together_with_local_changes() {
     let mut net = Net::of(1, 1);
     let mut serve = |name: &str, role: &str| {
         net.create_with(name, 1, |spec| {
@@ -478,7 +478,7 @@ fn a_drain_follows_the_order_of_updates() {
 }
 
 #[test]
-fn a_worker_that_reports_without_end_is_heard_again_after_a_while() {
+fn reports_are_rate_limited_per_second() {
     let mut net = Net::of(1, 1);
     net.run(2_000);
     let from = worker(2);
@@ -503,14 +503,14 @@ fn a_worker_that_reports_without_end_is_heard_again_after_a_while() {
     assert!((1..1_000).contains(&first), "{first}");
     net.run(1_000);
     assert_eq!(answers(&mut net), first);
-    // What it has to say is heard all the same.
+    // The worker's real reports still get through.
     net.create("web", 2);
     net.run(3_000);
     assert_eq!(net.running("web"), 2);
 }
 
 #[test]
-fn a_worker_that_says_too_much_is_heard_in_part() {
+fn an_oversized_report_is_truncated() {
     let mut net = Net::of(1, 1);
     net.create("web", 2);
     net.run(1_000);
@@ -550,7 +550,7 @@ impl Net {
         self.node(leader).service(name)
     }
 
-    /// Tasks of an image that run.
+    /// Returns the service's running tasks that use `image`.
     fn updated(&mut self, name: &str, image: &str) -> BTreeSet<TaskId> {
         let leader = self.leader();
         let view = self.node(leader).engine.view();
