@@ -1,9 +1,8 @@
-//! A task as its neighbours meet it: its addresses, and what one hears who
-//! stands where it stands.
+//! Finds running tasks and runs network probes from inside them.
 //!
-//! A container's network is a namespace; a thread of the test that enters it
-//! sees the same routes, rules and names as the container's own programs, at a
-//! thousandth of the price of starting one there.
+//! A test thread that enters a container's network namespace sees the same routes, rules and DNS
+//! names as the container's own programs. This costs about a thousandth of starting a process in
+//! the container.
 
 use crate::cluster::Cluster;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -16,45 +15,45 @@ use std::os::fd::AsFd;
 use std::process::Command;
 use std::time::Duration;
 
-/// Where every container finds its resolver.
+/// Address of the embedded DNS resolver in every container.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
-/// A resolver that takes longer is asked again, as libc does.
+/// DNS timeout, the same as that after which libc retries.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Largest answer over UDP, bytes.
+/// Maximum size of a UDP response, in bytes.
 const ANSWER_BYTES: usize = 4096;
 
-/// One that runs.
+/// A running task.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Task {
-    /// The number of its board.
+    /// The number of its node.
     pub board: usize,
     /// The container's name.
     pub name: String,
-    /// What the container calls itself.
+    /// The container's hostname.
     pub hostname: String,
-    /// The container's first process.
+    /// The PID of the container's main process.
     pub pid: u32,
-    /// Its address on the network that was asked for.
+    /// The task's address on the requested network.
     pub address: Ipv4Addr,
 }
 
-/// What the resolver said.
+/// A DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// Whether there is such a name at all.
+    /// Whether the name exists.
     pub is_known: bool,
     /// Its addresses, sorted.
     pub addresses: Vec<Ipv4Addr>,
-    /// How long they may be kept, at most.
+    /// The largest TTL of the records.
     pub ttl: Duration,
 }
 
 impl Cluster {
-    /// The tasks of a service that run, sorted, with their addresses on
-    /// `network`; the boards themselves are asked, not the swarm.
+    /// Returns the sorted running tasks of a service, with their addresses on `network`. It queries
+    /// each node's containers, not the swarm's state.
     ///
     /// # Panics
-    /// When a board does not answer.
+    /// If a node does not respond.
     pub fn tasks(&self, service: &str, network: &str) -> Vec<Task> {
         let label = format!("label=com.docker.swarm.service.name={service}");
         let format = format!(
@@ -67,7 +66,7 @@ impl Cluster {
             let words = ["inspect", "--format", &format];
             let words: Vec<&str> = words.into_iter().chain(ids).collect();
             let is_empty = words.len() == 3;
-            // One may end in between: it is told of on standard error.
+            // Ignore the exit code, because a container may have gone since it was listed.
             let told = (!is_empty).then(|| self[board].docker(&words).out);
             let told = told.unwrap_or_default();
             let tasks = told.lines().filter_map(|line| Task::parse(board, line));
@@ -78,12 +77,12 @@ impl Cluster {
         tasks
     }
 
-    /// Waits until so many tasks of a service have addresses on `network`, and
-    /// all of them are wanted: a board that comes back runs what it was told
-    /// before until it hears better.
+    /// Waits until exactly `count` tasks of a service have addresses on `network` and the swarm
+    /// wants all of them to run. A node that has just returned runs its old tasks until it gets new
+    /// assignments.
     ///
     /// # Panics
-    /// When it does not come about.
+    /// On timeout.
     pub fn tasks_of(&self, service: &str, network: &str, count: usize) -> Vec<Task> {
         crate::until(&format!("{count} tasks of {service} run"), || {
             let tasks = self.tasks(service, network);
@@ -98,7 +97,7 @@ impl Cluster {
         let rest = ["{{.Name}}.{{.ID}}", "--filter", "desired-state=running"];
         let told = self[asked].docker(&[&words[..], &rest, &[service]].concat());
         let wanted: Vec<&str> = told.out.lines().collect();
-        // Without a leader nobody says.
+        // Without a leader the query fails, so accept the tasks.
         told.code != 0
             || tasks
                 .iter()
@@ -118,10 +117,10 @@ impl Task {
         })
     }
 
-    /// Does something where it stands.
+    /// Runs `what` on a thread in the task's network namespace.
     ///
     /// # Panics
-    /// When it is there no more, or `what` panics.
+    /// If the task is gone or `what` panics.
     pub fn inside<T: Send>(&self, what: impl FnOnce() -> T + Send) -> T {
         let enter = || {
             let namespace = File::open(format!("/proc/{}/ns/net", self.pid))?;
@@ -138,7 +137,7 @@ impl Task {
         })
     }
 
-    /// A program of this machine that runs where it stands.
+    /// Returns a command that runs a host program in the task's network namespace.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -147,10 +146,10 @@ impl Task {
         command
     }
 
-    /// `dnsperf`, which asks its resolver the same questions over and over.
+    /// Returns a `dnsperf` command that repeats `questions` against the task's resolver.
     ///
     /// # Panics
-    /// When they cannot be written down.
+    /// If the query file cannot be written.
     pub fn flood(&self, cluster: &Cluster, questions: &str, flags: &[&str]) -> Command {
         let file = cluster[self.board].folder().join("questions");
         std::fs::write(&file, questions).expect("a file can be written");
@@ -160,27 +159,27 @@ impl Task {
         command
     }
 
-    /// Asks its resolver for the addresses of a name.
+    /// Resolves `name` through the task's resolver.
     ///
     /// # Panics
-    /// When it is not answered.
+    /// If there is no response.
     pub fn resolve(&self, name: &str) -> Told {
         self.inside(|| resolve(name))
     }
 }
 
-/// Asks the resolver of the namespace that the calling thread is in.
+/// Resolves `name` through the resolver of the calling thread's network namespace.
 ///
 /// # Panics
-/// When it is not answered.
+/// If there is no response.
 pub fn resolve(name: &str) -> Told {
     try_resolve(name).unwrap_or_else(|error| panic!("{name}: the resolver says nothing: {error}"))
 }
 
-/// The same, for who expects that there is no answer in time.
+/// Like `resolve`, for callers that expect a timeout.
 ///
 /// # Errors
-/// When there is none, or it cannot be read.
+/// Fails if no response arrives in time or it cannot be parsed.
 pub fn try_resolve(name: &str) -> io::Result<Told> {
     let invalid = |error: simple_dns::SimpleDnsError| io::Error::other(error.to_string());
     let mut query = Packet::new_query(1);

@@ -1,9 +1,9 @@
-//! Waiting for the world, with an end.
+//! Polling with a timeout.
 
 use std::time::{Duration, Instant};
 
-/// Long enough for a loaded two-core machine; a test that needs more is
-/// looking at a defect. Seconds.
+/// Default timeout, long enough for a loaded two-core machine. A test that needs more has probably
+/// found a bug.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Bounds of the interval between two probes.
 const POLL_MIN: Duration = Duration::from_millis(20);
@@ -16,18 +16,18 @@ pub(crate) fn back_off(start: Instant) {
     std::thread::sleep((start.elapsed() / 4).clamp(POLL_MIN, POLL_MAX));
 }
 
-/// Looks until `probe` gives a value, at most 30 seconds.
+/// Polls `probe` until it returns a value, for at most 30 seconds.
 ///
 /// # Panics
-/// With `what` when the time is over.
+/// On timeout, with `what` in the message.
 pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
     within(PATIENCE, what, probe)
 }
 
-/// Looks until `probe` gives a value, at most `patience`.
+/// Polls `probe` until it returns a value, for at most `patience`.
 ///
 /// # Panics
-/// With `what` when the time is over.
+/// On timeout, with `what` in the message.
 pub fn within<T>(patience: Duration, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {

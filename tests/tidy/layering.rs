@@ -14,7 +14,7 @@ fn control_modules_import_only_their_row() {
     check("control/src/", CONTROL);
 }
 
-/// `images` and `control` are leaves: usable, and testable, without the rest.
+/// `images` and `control` are leaf crates that can be used and tested on their own.
 #[test]
 fn control_and_images_import_no_sibling() {
     let mut wrong = Vec::new();
@@ -46,8 +46,8 @@ fn control_and_images_import_no_sibling() {
     report("control and images import no sibling crate", &wrong);
 }
 
-/// It clones the process it is called in, and deadlocks in a threaded one:
-/// only the single-threaded shim may touch it.
+/// libcontainer clones the calling process and deadlocks if that has threads, so only the
+/// single-threaded shim may use it.
 #[test]
 fn libcontainer_is_called_in_the_shim_only() {
     let mut wrong = Vec::new();
@@ -63,7 +63,7 @@ fn libcontainer_is_called_in_the_shim_only() {
     report("only agent/src/shim may name libcontainer", &wrong);
 }
 
-/// A board needs no `ip`, `nft` or `iptables`: the kernel itself is told.
+/// The agent configures the kernel through netlink, so a node needs no `ip`, `nft` or `iptables`.
 #[test]
 fn the_network_runs_no_program() {
     let files = source::rust(&["agent/src/network"]);
@@ -74,9 +74,9 @@ fn the_network_runs_no_program() {
     report("agent/src/network speaks netlink, and runs nothing", &wrong);
 }
 
-/// One future on smol's own thread is enough to have it take turns at waiting
-/// for the world, which wakes an idle node nearly twice as often. Its pool holds
-/// the agent up for as long as the system refuses it a thread.
+/// A single future on smol's own thread makes that thread take turns at polling for I/O, which
+/// nearly doubles an idle node's wakeups. smol's thread pool also blocks the agent for as long as
+/// the system refuses it a thread.
 #[test]
 fn the_agents_futures_and_work_run_on_its_own_threads() {
     let mut wrong = Vec::new();
@@ -101,9 +101,9 @@ fn the_agents_futures_and_work_run_on_its_own_threads() {
     report("threads of the agent", &wrong);
 }
 
-/// What would let a decision depend on anything but its arguments.
+/// Bans everything that would let a decision depend on more than its arguments.
 #[test]
-fn control_names_no_clock_file_socket_thread_or_chance() {
+fn control_uses_no_clock_file_socket_thread_or_os_randomness() {
     const BANNED: &[(&str, &str)] = &[
         ("HashMap", "iteration order is random: use BTreeMap"),
         ("HashSet", "iteration order is random: use BTreeSet"),
@@ -139,9 +139,9 @@ fn control_names_no_clock_file_socket_thread_or_chance() {
     report("control decides; it does nothing", &wrong);
 }
 
-/// A name that says "some code" hides what a thing is.
+/// Generic names such as `Helper` hide what a type or file is for.
 #[test]
-fn names_say_what_a_thing_is() {
+fn types_and_files_have_no_generic_names() {
     const ENDINGS: &[&str] = &["Manager", "Helper", "Helpers", "Util", "Utils"];
     const FILES: &[&str] = &["util", "utils", "helper", "helpers", "misc", "common"];
     let mut wrong = Vec::new();
@@ -197,7 +197,7 @@ fn check(folder: &str, table: &[Row]) {
     report(&format!("layers of {folder}"), &wrong);
 }
 
-/// The modules of its own crate that a file names, and where.
+/// Returns the modules of its own crate that a file refers to, with byte offsets.
 fn imports(file: &Source, inside: &str, known: &BTreeSet<&str>) -> Vec<(String, usize)> {
     let code = file.code();
     let mut found = Vec::new();
@@ -211,7 +211,7 @@ fn imports(file: &Source, inside: &str, known: &BTreeSet<&str>) -> Vec<(String, 
             found.push((name, at));
         }
     }
-    // `super` chains that leave the module: as many as the file lies deep.
+    // A `super` chain leaves the top-level module if it is as long as the file's depth.
     let depth = inside.trim_end_matches("/mod.rs").split('/').count();
     let chain = "super::".repeat(depth);
     for (at, _) in code.match_indices(&chain) {
@@ -223,7 +223,7 @@ fn imports(file: &Source, inside: &str, known: &BTreeSet<&str>) -> Vec<(String, 
     found
 }
 
-/// `a::b` gives a; `{a::b, c}` gives a and c.
+/// Returns the first segment of each path: `a` for `a::b`, and `a` and `c` for `{a::b, c}`.
 fn first_names(tail: &str) -> Vec<String> {
     if !tail.starts_with('{') {
         return vec![identifier(tail).to_owned()];
@@ -257,7 +257,7 @@ fn places(file: &Source, code: &str, name: &str) -> Vec<String> {
         .collect()
 }
 
-/// Fails with one line a breach.
+/// Fails with one line per violation, if there are any.
 pub(crate) fn report(rule: &str, wrong: &[String]) {
     assert!(wrong.is_empty(), "{rule}:\n  {}", wrong.join("\n  "));
 }

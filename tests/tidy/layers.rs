@@ -3,10 +3,10 @@
 //! A module that is not in its table is an error, so that a new one is placed on
 //! purpose, with its reason.
 
-/// One row: a module, what it may import of its own crate, and why.
+/// A module, the modules of its crate that it may import, and the reason.
 pub(crate) type Row = (&'static str, &'static [&'static str], &'static str);
 
-/// The agent: leaves, then organs, then the spine.
+/// The agent's modules: leaf modules first, then subsystems, then the daemon that connects them.
 pub(crate) const AGENT: &[Row] = &[
     (
         "error",
@@ -137,8 +137,8 @@ const SPINE: &[&str] = &[
 ];
 const ROLES: &[&str] = &["error", "cli", "daemon", "shim"];
 
-/// Control: `model` is every module's vocabulary, `engine` the only one that
-/// knows them all; organs meet in it and nowhere else.
+/// The control crate's modules. `model` holds the shared types. Only `engine` imports all
+/// subsystems and connects them.
 pub(crate) const CONTROL: &[Row] = &[
     (
         "bytes",

@@ -1,11 +1,11 @@
-//! How long functions and files may be.
+//! Limits the length of functions and files.
 //!
-//! A function of more than 70 lines, or a file of more than 600 outside its
-//! tests, is two ideas. What was longer when the rule came is in
-//! `ratchet.txt`, whose numbers may only fall: the test fails both when one is
-//! exceeded and when one could be lowered, so that gained ground is kept.
-//! Tests themselves are stories and tables, and have no limit.
-//! `SKEP_TIDY=write` writes the file anew; a reviewer sees what grew.
+//! A function may have 70 lines, and a file 600 lines excluding its tests. Longer ones should be
+//! split. Test functions have no limit.
+//!
+//! `ratchet.txt` lists the existing exceptions, whose lengths may only decrease. The test fails
+//! both when a listed length is exceeded and when it could be lowered. `SKEP_TIDY=write`
+//! regenerates the file, so that any growth shows in review.
 
 use crate::layering::report;
 use crate::source::{self, Source};
@@ -59,11 +59,12 @@ fn functions_and_files_stay_short() {
     report("functions of 70 lines, files of 600", &wrong);
 }
 
-/// Everything over its limit, by a key that survives edits elsewhere.
+/// Returns everything that exceeds its limit. The keys contain no line numbers, so they survive
+/// unrelated edits.
 fn measure() -> BTreeMap<String, usize> {
     let mut over = BTreeMap::new();
     for file in source::rust(&["agent/", "control/", "images/", "tests/"]) {
-        // A crate's own tests in a folder of theirs.
+        // Skip a crate's test directories and files.
         if file.path.contains("/src/tests/") || file.path.ends_with("/tests.rs") {
             continue;
         }
@@ -84,7 +85,7 @@ fn measure() -> BTreeMap<String, usize> {
     over
 }
 
-/// Lines that are not in a test module; comments count, they are read as well.
+/// Counts the lines outside test modules, including comments.
 fn product_lines(file: &Source, product: &str) -> usize {
     let code = file.code();
     let in_tests = code
@@ -104,11 +105,11 @@ fn functions(code: &str) -> Vec<(String, usize)> {
             .chars()
             .take_while(|c| c.is_alphanumeric() || *c == '_')
             .collect();
-        // A test tells a story, and a story has its length.
+        // Test functions have no length limit.
         if code[..at].trim_end().ends_with("#[test]") {
             continue;
         }
-        // A pointer type, `fn(..)`, has no name; a trait's method no body.
+        // Skip `fn(..)` pointer types, which have no name, and trait methods without a body.
         let (Some(brace), false) = (body(tail), name.is_empty()) else {
             continue;
         };
@@ -118,7 +119,7 @@ fn functions(code: &str) -> Vec<(String, usize)> {
     found
 }
 
-/// Where the brace of a function's body is; none when it ends at a semicolon.
+/// Returns the offset of a function's opening brace, or `None` if it has no body.
 fn body(tail: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (at, byte) in tail.bytes().enumerate() {

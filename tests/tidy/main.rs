@@ -1,9 +1,7 @@
-//! Rules about the source that a compiler does not check, as tests.
+//! Tests for source rules that the compiler does not check: module layering, length limits, banned
+//! names, and agreement between the docs and the source tree. They work on the source text only.
 //!
-//! Owns: the layering tables, length limits, banned names, the map of the source
-//! against the tree. Invariant: a rule here has its reason beside it, and a
-//! failing rule names the file, the line and what to do. Does not know what
-//! any of the code does: it reads text.
+//! Invariant: each rule states its reason, and a failure names the file, the line and the fix.
 
 mod compat;
 mod layering;

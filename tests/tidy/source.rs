@@ -1,7 +1,6 @@
-//! The repository's files as text, and Rust text without what is not code.
+//! Reads the repository's files, and strips comments, literals and test modules from Rust source.
 //!
-//! Owns: finding files, blanking comments and literals, cutting test modules.
-//! Invariant: blanking keeps every line break, so line numbers stay true.
+//! Invariant: stripping keeps every line break, so line numbers stay correct.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,7 +32,7 @@ pub(crate) fn root() -> PathBuf {
         .expect("the tests crate lies in the repository")
 }
 
-/// Every text file of the repository, sorted by path; built things left out.
+/// Returns every text file of the repository, sorted by path. Skips build output.
 pub(crate) fn files() -> Vec<Source> {
     let root = root();
     let mut found = Vec::new();
@@ -74,12 +73,12 @@ pub(crate) fn rust(folders: &[&str]) -> Vec<Source> {
         .collect()
 }
 
-/// The line, counted from 1, on which byte `offset` of `text` lies.
+/// Returns the 1-based line number of byte `offset` in `text`.
 pub(crate) fn line_of(text: &str, offset: usize) -> usize {
     text[..offset].matches('\n').count() + 1
 }
 
-/// Every place where `word` stands as a whole word in `code`.
+/// Returns the offset of every whole-word match of `word` in `code`.
 pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     let part_of_word = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(word).filter_map(move |(at, _)| {
@@ -90,7 +89,7 @@ pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = us
     })
 }
 
-/// The offset just behind the brace that closes the one at `open`.
+/// Returns the offset just after the brace that closes the one at `open`.
 pub(crate) fn closing(code: &str, open: usize) -> usize {
     let mut depth = 0_usize;
     for (at, byte) in code.bytes().enumerate().skip(open) {
@@ -147,7 +146,7 @@ fn blank(text: &str) -> String {
     String::from_utf8(out).expect("whole literals are blanked, the rest is untouched")
 }
 
-/// Where the comment or literal that starts at `at` ends; `at` when none does.
+/// Returns the end of the comment or literal that starts at `at`, or `at` if none starts there.
 fn literal_end(bytes: &[u8], at: usize) -> usize {
     let rest = &bytes[at..];
     let in_word = at > 0 && (bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');

@@ -5,7 +5,7 @@ use crate::source;
 use std::collections::BTreeSet;
 use std::fs;
 
-/// What may lie at the top: the product, and what tools insist on.
+/// The allowed top-level entries: the product's directories and files that tools require.
 const TOP_LEVEL: &[&str] = &[
     ".cargo",
     ".ci",
@@ -27,7 +27,7 @@ const TOP_LEVEL: &[&str] = &[
 ];
 
 #[test]
-fn nothing_new_at_the_top() {
+fn top_level_has_only_allowed_entries() {
     let mut wrong = Vec::new();
     for entry in fs::read_dir(source::root()).expect("the root can be read") {
         let name = entry.expect("an entry can be read").file_name();
@@ -41,7 +41,7 @@ fn nothing_new_at_the_top() {
     report("the top level is closed", &wrong);
 }
 
-/// A reader meets the header first: what the file owns and what it does not know.
+/// The module header is the first thing that a reader sees, so every file must have one.
 #[test]
 fn every_file_opens_with_its_purpose() {
     let mut wrong = Vec::new();
@@ -82,10 +82,10 @@ fn shell_is_ascii_and_strict() {
     report("shell scripts", &wrong);
 }
 
-/// The repository stands alone: nothing in it points at a machine it was made on.
+/// The repository must not contain paths of the machine on which it was written.
 #[test]
 fn no_machine_paths() {
-    // Put together here, so that this file does not find itself.
+    // The paths are split so that this file does not match itself.
     let banned = [
         ["/ro", "ot/wt"],
         ["/ro", "ot/target"],

@@ -137,7 +137,7 @@ fn generated_dot_env_files_are_read_as_by_compose() {
                 let command = |ran: &Ran| {
                     Some(ran.out.parse::<Value>().ok()?["services"]["web"]["command"].to_string())
                 };
-                // Compose prints a dollar sign twice.
+                // Compose escapes `$` as `$$` in its output.
                 command(&tool(&board, "docker-compose", again))
                     == command(&theirs).map(|of| of.replace("$$", "$"))
             }
