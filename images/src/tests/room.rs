@@ -1,4 +1,4 @@
-//! Which images go by themselves when the card is full, and in which order.
+//! Tests of which images are evicted when the disk is full, and in what order.
 
 use super::build::{Tar, layout, load, small};
 use crate::{Descriptor, Digest, InUse, Kind, Store, store::Lease};
@@ -7,7 +7,7 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 
 #[test]
-fn only_what_nobody_misses_goes_by_itself() {
+fn evicts_only_automatically_fetched_images_that_are_not_needed() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let mut ids = Vec::new();
@@ -30,14 +30,14 @@ fn only_what_nobody_misses_goes_by_itself() {
         let there: Vec<bool> = all.iter().map(|id| store.ids().contains(id)).collect();
         assert_eq!(there, is_loaded);
     };
-    // Below the mark nothing goes.
+    // Nothing is evicted before a threshold is set.
     assert_eq!(store.tidy().unwrap(), 0);
     gone(&[true; 5]);
     let in_use = Arc::new(Mutex::new(InUse::default()));
     in_use.lock().unwrap().images.insert(used);
     in_use.lock().unwrap().users.insert("web".into());
     let asked = Arc::clone(&in_use);
-    // Every card has more than that on it.
+    // With a threshold of 0%, the disk always counts as full.
     let target = store.resolve("old:1", None).unwrap().target.digest;
     let missed = Arc::new(Mutex::new(Some(target)));
     let is_missed = Arc::clone(&missed);
@@ -48,7 +48,7 @@ fn only_what_nobody_misses_goes_by_itself() {
     );
     let refused = store.inner.check_room(1 << 60, 1 << 60).unwrap_err();
     assert_eq!(refused.kind, Kind::Conflict);
-    // It says what could go.
+    // The error lists images that could be removed.
     assert!(refused.message.contains("no container needs "), "{refused}");
     gone(&[true; 5]);
     let hold = store.hold(&moved);
@@ -57,7 +57,7 @@ fn only_what_nobody_misses_goes_by_itself() {
     *missed.lock().unwrap() = None;
     assert!(store.tidy().unwrap() > 0);
     gone(&[true, true, true, false, true]);
-    // One for other machines has no id here.
+    // Hold by target digest, because an image for other platforms has no ID on this node.
     let whole = store.resolve("moved:1", None).unwrap().target.digest;
     let by_target = store.hold(&whole);
     drop(hold);
@@ -65,7 +65,7 @@ fn only_what_nobody_misses_goes_by_itself() {
     drop(by_target);
     assert!(store.tidy().unwrap() > 0);
     gone(&[true, true, false, false, true]);
-    // A name from a person makes it that person's.
+    // Tagging an image manually exempts it from eviction.
     store.tag("before:1", "mine:1").unwrap();
     *in_use.lock().unwrap() = InUse::default();
     assert!(store.tidy().unwrap() > 0);
@@ -73,7 +73,7 @@ fn only_what_nobody_misses_goes_by_itself() {
 }
 
 #[test]
-fn a_load_makes_room_and_keeps_what_it_needs_of_what_goes() {
+fn a_load_evicts_an_image_but_keeps_the_layers_it_shares() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let base = Tar::new().file("base", "base").done();
@@ -84,7 +84,7 @@ fn a_load_makes_room_and_keeps_what_it_needs_of_what_goes() {
     load(&store, &archive("old:1")).unwrap();
     let target = store.resolve("old:1", None).unwrap().target.digest;
     store.came_by_itself(&target).unwrap();
-    // Every card has more than that on it.
+    // With a threshold of 0%, the disk always counts as full.
     store.keep_below(0, Box::new(InUse::default), Box::new(|_| false));
     let new = load(&store, &archive("new:1")).unwrap()[0].id;
     assert!(store.resolve("old:1", None).is_err());
@@ -94,14 +94,14 @@ fn a_load_makes_room_and_keeps_what_it_needs_of_what_goes() {
 }
 
 #[test]
-fn what_did_not_come_whole_goes_where_something_else_would_not_fit() {
+fn leftovers_of_interrupted_transfers_are_deleted_when_space_is_needed() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let blobs = folder.path().join("blobs");
     for place in ["download", "arriving"] {
         fs::create_dir_all(blobs.join(place)).unwrap();
     }
-    // A whole layer, some of one from other nodes, from a registry and a client.
+    // Leave a complete layer, and partial ones from a peer, a registry and a client.
     let leave = |text: &str| {
         let mut lease = Lease::new(&store.inner);
         let layer = lease.write(&mut text.as_bytes(), None).unwrap().digest;
@@ -135,7 +135,7 @@ fn what_did_not_come_whole_goes_where_something_else_would_not_fit() {
 }
 
 #[test]
-fn the_rest_of_a_layer_needs_room_for_the_whole_folder() {
+fn resuming_a_layer_requires_space_to_unpack_all_of_it() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let link = |kind: &str, text: &[u8], size: u64| {
@@ -171,7 +171,7 @@ fn the_rest_of_a_layer_needs_room_for_the_whole_folder() {
 }
 
 #[test]
-fn the_longest_unused_goes_first() {
+fn evicts_the_least_recently_used_image_first() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open_with(folder.path(), small()).unwrap();
     let images = ["a:1", "b:1", "c:1"].map(|name| {
@@ -183,7 +183,7 @@ fn the_longest_unused_goes_first() {
     });
     let order = [2, 0, 1].map(|number| images[number]);
     order.iter().for_each(|(id, _)| store.note_use(id, ""));
-    // It is asked about each just before that goes.
+    // The callback is called for each image just before its eviction.
     let (asks, asked) = std::sync::mpsc::channel();
     let is_missed = move |image| asks.send(image).is_err();
     store.keep_below(0, Box::new(InUse::default), Box::new(is_missed));

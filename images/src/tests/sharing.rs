@@ -1,4 +1,4 @@
-//! What two versions of an image have in common is on the card once.
+//! Tests that data shared by two versions of an image is stored once.
 
 use super::{build::*, parts::noise};
 use crate::{Digest, Store};
@@ -11,7 +11,7 @@ use std::{
 };
 use tar::{EntryType, Header};
 
-/// Longer than what is compared at a time.
+/// Returns an ELF file that is larger than the comparison buffer.
 fn program() -> Vec<u8> {
     [b"\x7fELF".to_vec(), noise(1, 300_000)].concat()
 }
@@ -22,7 +22,8 @@ fn store() -> (tempfile::TempDir, Store) {
     (folder, store)
 }
 
-/// Loads `x:VERSION`, whose one layer must read back as it came; gives its folder.
+/// Loads `x:VERSION`, checks that its single layer reads back unchanged, and returns the layer's
+/// directory.
 fn version(store: &Store, version: &str, files: Tar) -> PathBuf {
     let layer = files.file("version", version).done();
     let archive = layout(&format!("x:{version}"), std::slice::from_ref(&layer)).tar();
@@ -38,7 +39,7 @@ fn links(layer: &Path, name: &str) -> u64 {
 }
 
 #[test]
-fn programs_are_shared_and_other_files_where_that_is_asked_for() {
+fn programs_are_shared_by_default_and_other_files_on_request() {
     let (_folder, store) = store();
     let files = || {
         Tar::new()
@@ -59,7 +60,7 @@ fn programs_are_shared_and_other_files_where_that_is_asked_for() {
 }
 
 #[test]
-fn what_packages_install_is_shared_and_what_applications_may_change_is_not() {
+fn package_files_are_shared_but_application_files_are_not() {
     let (_folder, store) = store();
     let places = [
         ("usr/share/zoneinfo/UTC", 2),
@@ -78,13 +79,13 @@ fn what_packages_install_is_shared_and_what_applications_may_change_is_not() {
     assert_eq!(places.map(|(name, _)| (name, links(&second, name))), places);
 }
 
-/// Runs a test on a file system of its own, which only its thread sees.
+/// Runs a test on a new file system of type `kind`, mounted in a private mount namespace.
 fn on_file_system(kind: &str, test: impl FnOnce(&Path) + Send) {
     let folder = tempfile::tempdir().unwrap();
     let script = "mount --make-rprivate / && truncate -s 400M card && mkfs.$0 -q card \
                   && mkdir root && mount -o loop card root";
     let inside = || {
-        // SAFETY: descriptors stay shared; only the mounts become the thread's own.
+        // SAFETY: only the mount namespace is unshared. File descriptors stay shared.
         unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
         let mut make = Command::new("sh");
         let made = make
@@ -98,7 +99,7 @@ fn on_file_system(kind: &str, test: impl FnOnce(&Path) + Send) {
 }
 
 #[test]
-fn where_blocks_can_be_shared_only_those_that_changed_are_written() {
+fn with_reflinks_only_changed_blocks_are_written() {
     const BYTES: usize = 8_000_123;
     for kind in ["btrfs", "xfs"] {
         on_file_system(kind, |root| {
@@ -118,14 +119,14 @@ fn where_blocks_can_be_shared_only_those_that_changed_are_written() {
             data.extend(b"one line more");
             let second = version(&store, "2", files(&data));
             assert_eq!(links(&second, "a"), 1);
-            // XFS frees what was removed a moment later.
+            // XFS frees deleted blocks asynchronously.
             let is_little = (0..100).any(|_| {
                 std::thread::sleep(std::time::Duration::from_millis(100));
                 used() < before + BYTES as u64 / 8
             });
             assert!(is_little, "{kind}: {before} bytes, then {}", used());
             assert!(fs::read(first.join("data")).unwrap() == noise(2, BYTES));
-            // Also where it is shorter, and the older one goes.
+            // This also works if the new file is shorter and the older layers are removed.
             data.truncate(5_000_001);
             let third = version(&store, "3", files(&data));
             let kept = store.resolve("x:3", None).unwrap().id;
@@ -136,7 +137,7 @@ fn where_blocks_can_be_shared_only_those_that_changed_are_written() {
 }
 
 #[test]
-fn a_file_with_very_many_names_gets_no_more() {
+fn a_file_at_the_link_limit_is_not_shared() {
     let (folder, store) = store();
     let files = || Tar::new().file("a", program());
     let first = version(&store, "1", files()).join("a");
@@ -147,11 +148,11 @@ fn a_file_with_very_many_names_gets_no_more() {
 }
 
 #[test]
-fn a_file_that_differs_in_one_byte_is_its_own() {
+fn a_file_that_differs_in_one_byte_is_not_shared() {
     for at in [4, 200_000, program().len() - 1] {
         let (_folder, store) = store();
         let files = || Tar::new().file("a", program());
-        // As a card would spoil it: nothing else says that it differs.
+        // Simulate disk corruption, which changes the content but not the metadata.
         let path = version(&store, "1", files()).join("a");
         let old = fs::File::options().write(true).open(path).unwrap();
         let modified = old.metadata().unwrap().modified().unwrap();
@@ -163,7 +164,7 @@ fn a_file_that_differs_in_one_byte_is_its_own() {
 }
 
 #[test]
-fn a_file_gets_nothing_that_its_archive_does_not_say() {
+fn a_file_with_different_metadata_is_not_shared() {
     let with = |change: fn(&mut Header)| {
         let size = program().len() as u64;
         let mut header = Tar::header(EntryType::Regular, b"a", b"", size, 0o644);
@@ -194,7 +195,7 @@ fn a_file_gets_nothing_that_its_archive_does_not_say() {
 }
 
 #[test]
-fn two_files_stay_two_and_a_name_written_twice_harms_no_other_layer() {
+fn sharing_keeps_distinct_files_distinct_and_never_modifies_other_layers() {
     let (_folder, store) = store();
     let a = || Tar::new().file("a", program());
     let first = version(&store, "1", a().hard_link("b", "a"));

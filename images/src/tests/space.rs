@@ -1,5 +1,4 @@
-//! How much of the card an image takes while it comes, and what stays of one that does
-//! not.
+//! Tests of disk usage while an image is loaded, and of what remains after a failed load.
 
 use super::{build::*, crash::copy};
 use crate::{
@@ -16,7 +15,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Of each layer here: so large a one does not wait for the next to go.
+/// Size of each test layer. It is large enough that its blob file is deleted before the next layer
+/// is unpacked.
 const LAYER_BYTES: usize = 4 << 20;
 
 fn layers<const COUNT: usize>() -> [Vec<u8>; COUNT] {
@@ -26,7 +26,7 @@ fn layers<const COUNT: usize>() -> [Vec<u8>; COUNT] {
     })
 }
 
-/// An archive that is a bundle, too: each blob is spoken of by one before it.
+/// Returns an archive that is also a valid bundle, because an earlier entry references each blob.
 fn archive(name: &str, layers: &[Vec<u8>]) -> Vec<u8> {
     let mut layout = Layout::default();
     let image = layout.image(&Platform::host().to_string(), &plain(layers));
@@ -58,7 +58,7 @@ fn receive(
     })
 }
 
-/// Takes an archive in, in one way or the other.
+/// Loads an archive either as a bundle or with `load`.
 fn take(
     store: &Store,
     from: impl Read,
@@ -78,7 +78,7 @@ fn assert_clean(folder: &Path) {
     }
 }
 
-/// Has somebody look before anything is read.
+/// A reader that calls `look` before each read.
 struct Watched<'a> {
     bytes: &'a [u8],
     look: &'a dyn Fn(),
@@ -92,7 +92,7 @@ impl Read for Watched<'_> {
 }
 
 #[test]
-fn an_image_that_comes_takes_room_for_itself_and_one_layer() {
+fn a_load_needs_space_for_the_image_plus_one_layer() {
     let bytes = archive("x:1", &layers::<5>());
     for is_bundle in [false, true] {
         let folder = tempfile::tempdir().unwrap();
@@ -116,21 +116,22 @@ fn an_image_that_comes_takes_room_for_itself_and_one_layer() {
 }
 
 #[test]
-fn a_layer_after_which_nothing_could_go_costs_no_write() {
+fn the_table_is_not_written_early_if_no_blob_file_can_be_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let (store, table) = (open(folder.path()), folder.path().join("images/table.json"));
     let [first, second, third, last] = layers::<4>();
     let known = [first, second.clone(), third.clone()];
     load(&store, &archive("x:1", &known)).unwrap();
     let before = fs::read(&table).unwrap();
-    // Two of its layers are here as folders only.
+    // Two of its layers exist only as unpacked directories.
     let others = [hello(), second, third, last];
     load(&store, &archive("y:1", &others)).unwrap();
     let kept = fs::read(table.with_extension("json.old")).unwrap();
     assert!(kept == before, "the table was written more than once");
 }
 
-/// What a power cut leaves of a node that unpacks the last of two layers.
+/// Returns a copy of the store taken while the second of two layers is unpacked, as a power failure
+/// would leave it.
 fn cut_off(folder: &Path, is_bundle: bool) -> PathBuf {
     let (data, cut) = (folder.join("data"), folder.join("cut"));
     let layers = layers::<2>();
@@ -147,7 +148,7 @@ fn cut_off(folder: &Path, is_bundle: bool) -> PathBuf {
 }
 
 #[test]
-fn a_power_cut_leaves_no_layer_of_a_load() {
+fn a_power_failure_during_a_load_leaves_no_layers() {
     let folder = tempfile::tempdir().unwrap();
     let cut = cut_off(folder.path(), false);
     assert_eq!(open(&cut).count(), 0);
@@ -155,7 +156,7 @@ fn a_power_cut_leaves_no_layer_of_a_load() {
 }
 
 #[test]
-fn a_power_cut_leaves_a_bundles_layers_for_the_next_try() {
+fn a_power_failure_keeps_the_layers_of_a_bundle_for_a_retry() {
     let folder = tempfile::tempdir().unwrap();
     let cut = cut_off(folder.path(), true);
     let other = folder.path().join("other");
@@ -172,7 +173,7 @@ fn a_power_cut_leaves_a_bundles_layers_for_the_next_try() {
     drop(store);
     assert_eq!(open(&cut).layers(&id).unwrap(), folders);
 
-    // There is none: another one comes.
+    // Without a retry, receiving another bundle removes the leftovers.
     let store = open(&other);
     let bytes = archive("y:1", &[hello()]);
     take(&store, bytes.as_slice(), true, &mut |_| {});
@@ -196,7 +197,7 @@ fn a_load_that_fails_at_its_last_layer_leaves_nothing() {
 }
 
 #[test]
-fn only_compressed_layers_need_room_beside_all_their_folders() {
+fn space_estimate_counts_all_compressed_layers_and_the_largest_plain_one() {
     let folder = tempfile::tempdir().unwrap();
     let contents = [b"a", b"b", b"c", b"d"].map(|content| Digest::of(content));
     let [a, b, _, _] = contents;
@@ -206,9 +207,9 @@ fn only_compressed_layers_need_room_beside_all_their_folders() {
     assert_eq!(open(folder.path()).inner.packed(&layers, &contents), 41);
 }
 
-/// Nothing packed goes for them.
+/// These layers have no blob files whose deletion would free space.
 #[test]
-fn plain_layers_of_another_base_need_room_for_all_their_folders() {
+fn space_estimate_counts_all_plain_layers_reused_on_another_base() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path());
     let known = layers::<3>();
@@ -219,9 +220,9 @@ fn plain_layers_of_another_base_need_room_for_all_their_folders() {
     assert_eq!(store.inner.packed(&layers, &contents), 30);
 }
 
-/// Else a task that tries again and again would fill the card each time.
+/// Otherwise every retry of a task would fill the disk again.
 #[test]
-fn a_layer_that_filled_the_card_is_refused_before_it_is_unpacked_again() {
+fn a_layer_that_filled_the_disk_is_rejected_before_it_is_unpacked_again() {
     on_card("size=12m", |card| {
         let store = Store::open(card).unwrap();
         let content = [super::parts::noise(1, 1 << 20), vec![0; 14 << 20]].concat();
@@ -237,7 +238,7 @@ fn a_layer_that_filled_the_card_is_refused_before_it_is_unpacked_again() {
 }
 
 #[test]
-fn images_go_when_small_files_have_used_up_the_card() {
+fn images_are_evicted_when_inodes_run_low() {
     on_card("size=1g,nr_inodes=400", |card| {
         let store = open(card);
         let files = (0..350).fold(Tar::new(), |tar, number| {
@@ -252,7 +253,7 @@ fn images_go_when_small_files_have_used_up_the_card() {
     });
 }
 
-/// With a tmpfs of these options, which goes also when the test fails.
+/// Runs a test on a tmpfs with these mount options, and unmounts it even if the test fails.
 fn on_card(options: &str, test: impl FnOnce(&Path)) {
     use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
     let (folder, options) = (tempfile::tempdir().unwrap(), CString::new(options).unwrap());

@@ -1,9 +1,9 @@
-//! Blocks that a file has in common with its older version are on the card once, where
-//! the file system can share them (reflinks: Btrfs, XFS). Nobody sees that, so owner,
-//! mode and time need not be the same, and what changed in a file is all that is written.
+//! Block-level deduplication of a file against its older version, on file systems with reflinks
+//! (Btrfs, XFS). Sharing is invisible to containers, so owner, mode and mtime need not match. Only
+//! the changed blocks are written.
 //!
-//! Only whole blocks at the same place in both files can be shared: behind bytes that
-//! were put in or taken out, a file is its own.
+//! Only complete blocks at the same offset in both files can be shared, so nothing is shared after
+//! an insertion or deletion.
 
 use crate::limits::COPY_BYTES;
 use rustix::fs::{Mode, OFlags};
@@ -15,11 +15,11 @@ use std::{
     path::Path,
 };
 
-/// Bytes that file systems share at least. Where their blocks are larger, the kernel
-/// copies what it cannot share.
+/// The smallest block size that file systems share. With larger blocks, the kernel copies what it
+/// cannot share.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// Whether files in a folder can share blocks.
+/// Returns true if the directory's file system supports reflinks.
 pub(super) fn are_shared_in(folder: &Path) -> bool {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let nameless = || rustix::fs::open(folder, flags, Mode::RUSR);
@@ -27,15 +27,15 @@ pub(super) fn are_shared_in(folder: &Path) -> bool {
     tried.is_ok()
 }
 
-/// Another layer's file, of which a new one may have much.
+/// A file in another layer that may share many blocks with a new file.
 pub(super) struct Older(pub(super) File);
 
 impl Older {
-    /// Fills an empty file with `body`; gives its bytes. What the card has spoilt of
-    /// the older one, or cannot read, differs.
+    /// Fills an empty file with `body` and returns its size in bytes. Corrupt or unreadable blocks
+    /// of the older file count as different.
     pub(super) fn fill(&self, file: &File, body: &mut dyn Read) -> io::Result<u64> {
         let (mut ours, mut theirs) = (Vec::with_capacity(COPY_BYTES), [0; BLOCK_BYTES]);
-        // What was read and is not in the file yet, as the older one has it.
+        // The pending range: it matches the older file and has not been written yet.
         let mut same = 0..0;
         loop {
             ours.clear();
@@ -60,7 +60,8 @@ impl Older {
     fn share(&self, file: &File, bytes: Range<u64>) -> io::Result<()> {
         let (mut from, mut to) = (bytes.start, bytes.start);
         while from < bytes.end {
-            // As much as a count has on every platform, in whole blocks.
+            // Copy at most 1 GiB at a time, which fits a `usize` on every platform and is
+            // block-aligned.
             let count = usize::try_from((bytes.end - from).min(1 << 30)).unwrap_or(BLOCK_BYTES);
             let places = (Some(&mut from), Some(&mut to));
             if rustix::fs::copy_file_range(&self.0, places.0, file, places.1, count)? == 0 {

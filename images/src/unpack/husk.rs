@@ -1,23 +1,24 @@
-//! What is left of a layer's tar once its files are a folder: headers, padding and
-//! order. With the folder it gives the very same tar again, from any byte on, so
-//! that a layer need not be kept packed as well.
+//! Tar-split metadata ("husk"): the parts of a layer's tar that its unpacked directory lacks,
+//! namely headers, padding and entry order. Together with the directory, it reproduces the
+//! exact tar at any offset, so the layer's blob need not be stored as well.
 //!
 //! ```text
-//! blocks, each packed by itself; in them pieces in the tar's order:
-//!   0  u32 length, bytes             of the tar itself
-//!   1  u64 length, u16 length, path  a file, whose content comes here
-//! the list of the tar's chunks
-//! names of some of them, if it has many
-//! for each block: u64 where it begins in the tar, u64 where in this file
-//! u64 bytes of the tar, u64 where that list begins
+//! independently compressed blocks, containing pieces in tar order:
+//!   0  u32 length, bytes             literal tar data
+//!   1  u64 length, u16 length, path  the content of a file in the directory
+//! the tar's chunk list
+//! a sample of its chunk names, if it has many chunks
+//! for each block: u64 offset in the tar, u64 offset in this file
+//! u64 size of the tar, u64 offset of that block index
 //! ```
 //!
-//! Numbers are big-endian. Chunks and names are each a block that begins where the tar
-//! ends: older agents never come to them, and their husks lack the first or both.
+//! Numbers are big-endian. The chunk list and the sample are each indexed as a block that
+//! starts at the end of the tar, so older agents never read them. Husks written by older
+//! agents lack the chunk list, or both.
 //!
-//! A husk gets its place when it has given all of the tar once: some name a file twice,
-//! and then contents are nowhere. Whether a file still has its content later, only a
-//! digest says.
+//! A husk is saved only after it has reproduced the entire tar once, because a tar that
+//! writes a path twice cannot be rebuilt. Later changes to a file's content are detected
+//! only by the digest.
 
 use crate::{
     compression::invalid,
@@ -40,26 +41,26 @@ use std::{
     sync::Mutex,
 };
 
-/// Bytes of pieces, after which a block ends: all of it is unpacked to read any.
+/// Uncompressed size at which a block ends. Any read decompresses a full block.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Bytes of a packed block at most: what comes last may exceed the above.
+/// Maximum size of a compressed block. The last piece may take a block beyond `BLOCK_BYTES`.
 const PACKED_BYTES_MAX: u64 = 1 << 20;
-/// Bytes of a pair of numbers.
+/// Size of a pair of `u64` values.
 const PAIR_BYTES: u64 = 16;
 const OWN: u8 = 0;
 const FILE: u8 = 1;
 
-/// A husk that is written while its tar becomes a folder; gone again unless it is
+/// A husk being written while its tar is unpacked. The file is deleted on drop unless it was
 /// finished.
 pub(crate) struct Draft {
     path: PathBuf,
     file: File,
-    /// The block at hand, but for the tar's own bytes that came last.
+    /// The pieces of the current block, except for the trailing literal bytes in `own`.
     pieces: Vec<u8>,
     own: Vec<u8>,
-    /// Where the block at hand begins in the tar.
+    /// Offset of the current block in the tar.
     begun: u64,
-    /// Where those before begin in the tar, and where in the file.
+    /// Offsets of the earlier blocks, in the tar and in this file.
     blocks: Vec<(u64, u64)>,
     /// Bytes of the tar so far.
     size: u64,
@@ -79,9 +80,9 @@ impl Draft {
         })
     }
 
-    /// The tar goes on with bytes that are in no file.
+    /// Appends literal tar bytes, which are not part of any file's content.
     pub(super) fn keep(&mut self, bytes: &[u8]) -> io::Result<()> {
-        // A PAX record may have megabytes, and pass at once.
+        // A PAX record of several megabytes may arrive in one call.
         for bytes in bytes.chunks(BLOCK_BYTES) {
             self.own.extend_from_slice(bytes);
             self.size += bytes.len() as u64;
@@ -92,7 +93,7 @@ impl Draft {
         Ok(())
     }
 
-    /// The tar goes on with the content of a file.
+    /// Appends a reference to the content of the file at `path`.
     pub(super) fn leave_out(&mut self, path: &[u8], length: u64) -> io::Result<()> {
         let path_length = u16::try_from(path.len()).map_err(io::Error::other)?;
         self.end_own();
@@ -104,8 +105,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Puts it to its place, if it makes the tar again of `folder`. All of that is
-    /// read: nothing else has it once the packed one is gone.
+    /// Verifies that the husk reproduces the tar from `folder`, then renames it to `to`. Reads the
+    /// entire tar, because no other copy will exist once the blob file is deleted.
     pub(crate) fn finish(mut self, to: &Path, folder: &Path, tar: &Digest) -> Result<()> {
         self.end_block()?;
         let end = self.file.stream_position()?;
@@ -125,7 +126,7 @@ impl Draft {
         Ok(fs::rename(&self.path, to)?)
     }
 
-    /// Writes where the blocks are, which is the end of the file.
+    /// Writes the block index, which ends the file.
     fn end_list(&mut self) -> io::Result<()> {
         let last = (self.size, self.file.stream_position()?);
         let pairs = self.blocks.iter().chain([&last]);
@@ -162,36 +163,36 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // Absent when it was renamed to its place.
+        // The file is gone if `finish` renamed it.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// A tar that is made again. What is not as it was is told as `InvalidData`, if it
-/// is seen.
+/// A reader that rebuilds a tar from a husk and a layer directory. Any modification that it detects
+/// is reported as `InvalidData`.
 pub(crate) struct Husk {
     file: File,
     folder: Root,
-    /// Where each block begins in the tar, and where in the file.
+    /// Offsets of each block, in the tar and in the husk file.
     blocks: Vec<(u64, u64)>,
-    /// Where the last one ends.
+    /// Offset in the husk file at which the last block ends.
     end: u64,
-    /// Bytes of the tar.
+    /// Size of the tar in bytes.
     size: u64,
     recent: Mutex<Recent>,
 }
 
-/// What was read last, as the next is mostly beside it.
+/// Caches the last block and file, because reads are mostly sequential.
 #[derive(Default)]
 struct Recent {
     block: Option<usize>,
     pieces: Vec<Piece>,
-    /// A file, and where its content begins in the tar.
+    /// The offset of a file's content in the tar, and the open file.
     file: Option<(u64, File)>,
 }
 
 struct Piece {
-    /// From the tar's start.
+    /// Byte offset in the tar.
     at: u64,
     length: u64,
     content: Content,
@@ -199,12 +200,12 @@ struct Piece {
 
 enum Content {
     Own(Vec<u8>),
-    /// Of the file at this path.
+    /// The content of the file at this path.
     File(Vec<u8>),
 }
 
 impl Husk {
-    /// `folder` is what the tar became.
+    /// Opens the husk at `path`. `folder` is the layer's unpacked directory.
     pub(crate) fn open(path: &Path, folder: &Path) -> Result<Self> {
         let folder = Root::open(folder)?;
         let file = File::open(path)?;
@@ -223,12 +224,12 @@ impl Husk {
         })
     }
 
-    /// Bytes of the tar.
+    /// Returns the size of the tar in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    /// Whether this is the file that has the name now.
+    /// Returns true if `path` still refers to this husk's file.
     pub(crate) fn is_at(&self, path: &Path) -> bool {
         let inode = |about: fs::Metadata| (about.dev(), about.ino());
         let own = self.file.metadata().map(inode);
@@ -236,7 +237,7 @@ impl Husk {
         matches!((own, there), (Ok(own), Ok(there)) if own == there)
     }
 
-    /// Some chunks of the tar, if it has many.
+    /// Returns the tar's chunk sample, which is empty if it has few chunks.
     pub(crate) fn sample(&self) -> Sample {
         let names = || {
             let (_, from) = self.blocks.last().filter(|(at, _)| *at == self.size)?;
@@ -246,7 +247,7 @@ impl Husk {
         sample.unwrap_or_default()
     }
 
-    /// All of them; `None`: an older agent wrote it.
+    /// Returns the tar's chunk list, or `None` if an older agent wrote the husk.
     pub(crate) fn chunks(&self) -> Option<Chunks> {
         let [(at, from), (_, end)] = *self.blocks.last_chunk()?;
         let length = end
@@ -255,7 +256,7 @@ impl Husk {
         Chunks::read(&read(&self.file, from, length).ok()?, self.size).ok()
     }
 
-    /// Reads the tar from a byte on; fewer bytes than were asked for are its end.
+    /// Reads the tar from byte offset `at`. A short read means that the tar has ended.
     pub(crate) fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
         let mut recent = lock(&self.recent);
         let mut count = 0;
@@ -266,7 +267,7 @@ impl Husk {
         Ok(count)
     }
 
-    /// Reads some bytes of the one piece that is there.
+    /// Reads from the single piece that contains offset `at`.
     fn read_piece(&self, recent: &mut Recent, buf: &mut [u8], at: u64) -> io::Result<usize> {
         let after = self.blocks.partition_point(|(first, _)| *first <= at);
         let block = after.checked_sub(1).ok_or_else(changed)?;
@@ -344,7 +345,7 @@ impl Husk {
         Ok(pieces)
     }
 
-    /// A file of the folder, if it is as long as it was.
+    /// Opens a file of the layer and checks that it still has the recorded length.
     fn open_file(&self, path: &[u8], length: u64) -> io::Result<File> {
         let mut place = clean(path).map_err(|_| changed())?;
         let name = place.pop().ok_or_else(changed)?;
@@ -355,7 +356,7 @@ impl Husk {
         let folder = self.folder.folder(&place).map_err(gone)?;
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let open = |flags| rustix::fs::openat(&folder, name.as_slice(), flags, Mode::empty());
-        // Else the card would be written to: when each file was read last.
+        // Use `O_NOATIME`, so that reading does not write access times to disk.
         let file = match open(flags | OFlags::NOATIME) {
             Err(Errno::PERM) => open(flags),
             opened => opened,
@@ -369,7 +370,7 @@ impl Husk {
     }
 }
 
-/// A tar that is read from its start.
+/// A sequential reader of the rebuilt tar.
 struct Tar<'a> {
     husk: &'a Husk,
     at: u64,
@@ -402,7 +403,7 @@ fn pair(bytes: &[u8]) -> (u64, u64) {
     (next(), next())
 }
 
-/// Takes bytes from the front.
+/// Removes and returns the first `LENGTH` bytes.
 fn take<const LENGTH: usize>(from: &mut &[u8]) -> io::Result<[u8; LENGTH]> {
     let (first, rest) = from.split_first_chunk().ok_or_else(changed)?;
     *from = rest;

@@ -1,7 +1,6 @@
-//! One layer's tar, whatever it holds, becomes one folder and a verdict: the
-//! digest of its uncompressed bytes and the size of its files. The folder is
-//! the caller's to throw away when the verdict is an error. On the way the tar's
-//! husk is written, if one is wanted.
+//! Unpacks an untrusted layer tar into a directory, and computes its diff ID and the size of its
+//! files. Optionally writes the tar-split metadata (husk) in the same pass. On error, the caller
+//! must delete the directory.
 
 mod blocks;
 pub(crate) mod husk;
@@ -27,19 +26,19 @@ use std::{
 use stream::{Bounds, each_member, skip};
 use tree::Tree;
 
-/// What a layer turned out to be.
+/// The result of unpacking a layer.
 pub(crate) struct Unpacked {
     /// Digest of the uncompressed tar.
     pub(crate) diff_id: Digest,
-    /// Bytes of its files.
+    /// Total size of its files in bytes.
     pub(crate) size: u64,
-    /// What is to make the tar again of the folder; `None`: nothing does.
+    /// The tar-split metadata, or `None` if it was not requested or could not be written.
     pub(crate) husk: Option<Draft>,
 }
 
-/// Unpacks `blob` into the empty folder `into`. `below` are the folders of
-/// the layers beneath, the nearest first. `husk` is where the tar's own bytes go, if
-/// they are wanted. `progress` hears the bytes read.
+/// Unpacks `blob` into the empty directory `into`. `below` are the lower layers' directories,
+/// nearest first. `husk`, if given, receives the tar-split metadata. `progress` receives the number
+/// of blob bytes read.
 pub(crate) fn unpack(
     blob: impl Read,
     into: &Path,
@@ -73,7 +72,8 @@ pub(crate) fn unpack(
     each_member(&mut sifted, &bounds, &mut |member, body| {
         progress(read.get());
         if member.kind.is_gnu_sparse() {
-            // The tar has less than the file.
+            // A sparse file's content differs from its data in the tar, so that data stays in the
+            // husk.
             return tree.add(member, body);
         }
         let mut content = Content {
@@ -94,10 +94,10 @@ pub(crate) fn unpack(
     })
 }
 
-/// Tells the contents of files from a tar's own bytes, as all of it passes.
+/// Separates file contents from the other bytes of a tar stream, and writes the latter to the husk.
 struct Sieve {
     husk: RefCell<Option<Draft>>,
-    /// What passes is being written to a file.
+    /// True while the bytes being read are file content.
     is_content: Cell<bool>,
 }
 
@@ -108,7 +108,7 @@ impl Sieve {
         }
     }
 
-    /// What has passed as content is the file's of that name now.
+    /// Records that the last `count` bytes were the content of the file `name`.
     fn leave_out(&self, name: &[u8], count: u64) -> Result<()> {
         if count > 0 {
             let path = join(&clean(name)?);
@@ -117,7 +117,8 @@ impl Sieve {
         Ok(())
     }
 
-    /// Without a husk the layer stays packed, too: no reason to fail.
+    /// Applies `say` to the husk. An error only discards the husk, so that the blob file is kept
+    /// instead.
     fn tell(&self, say: impl FnOnce(&mut Draft) -> io::Result<()>) {
         let mut husk = self.husk.borrow_mut();
         let told = husk.as_mut().map(say);
@@ -128,7 +129,7 @@ impl Sieve {
     }
 }
 
-/// A tar on its way through the sieve.
+/// A reader that passes all bytes of the tar to the `Sieve`.
 struct Sifted<'a, R> {
     from: R,
     sieve: &'a Sieve,
@@ -142,7 +143,7 @@ impl<R: Read> Read for Sifted<'_, R> {
     }
 }
 
-/// A member's body: whoever reads it makes a file of it.
+/// An entry's body. Bytes read through it count as file content.
 struct Content<'a> {
     from: &'a mut dyn Read,
     sieve: &'a Sieve,

@@ -1,8 +1,7 @@
-//! A folder that hostile names cannot leave. Every name from outside is
-//! cleaned to components first, every parent is opened with the kernel's
-//! `openat2(RESOLVE_IN_ROOT)` (or, where the kernel has none, walked one
-//! component at a time with the same meaning), and the last component is only
-//! ever used relative to that open parent, never followed.
+//! Confines untrusted paths to a root directory. Every name is first normalised into components.
+//! Its parent is opened with `openat2(RESOLVE_IN_ROOT)`, or with an equivalent component-wise walk
+//! on kernels without it. The last component is used only relative to that open parent and is never
+//! followed.
 
 use crate::{
     error::{Error, Result},
@@ -18,14 +17,14 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-/// Links followed in one walk, the kernel's own number.
+/// Maximum number of symlinks followed in one walk, the same as in the kernel.
 const LINKS_MAX: usize = 40;
 
-/// An entry's place below the root: components without `.`, `..` or `/`.
+/// A path relative to the root, as components without `.`, `..` or `/`.
 pub(crate) type Place = Vec<Vec<u8>>;
 
-/// Cleans a name from an archive as Docker does: leading slashes mean the
-/// root, inner `..` are resolved by text, and one that would leave is refused.
+/// Normalises an archive entry's name as Docker does. Leading slashes refer to the root, `..` is
+/// resolved lexically, and a name that would escape the root is rejected.
 pub(crate) fn clean(name: &[u8]) -> Result<Place> {
     if name.contains(&0) {
         return Err(Error::invalid("its name has a zero byte in it"));
@@ -59,10 +58,10 @@ pub(crate) fn clean(name: &[u8]) -> Result<Place> {
     Ok(place)
 }
 
-/// An open folder and the promise above.
+/// An open directory that path lookups cannot escape.
 pub(crate) struct Root {
     fd: OwnedFd,
-    /// Components of the root's own path, to measure depth below it.
+    /// Number of components in the root's own path, for measuring depth below it.
     depth: usize,
 }
 
@@ -78,8 +77,8 @@ impl Root {
         self.fd.as_fd()
     }
 
-    /// Opens the folder at `place`; links on the way are followed inside the
-    /// root. `ENOENT` and `ENOTDIR` are told as such.
+    /// Opens the directory at `place`, resolving symlinks inside the root. `ENOENT` and `ENOTDIR`
+    /// are returned unchanged.
     pub(crate) fn folder(&self, place: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
         if place.is_empty() {
             return rustix::io::fcntl_dupfd_cloexec(&self.fd, 0);
@@ -93,7 +92,7 @@ impl Root {
         }
         let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let fd = openat2(self.fd(), &join(place), flags, within)?;
-        // Links to links could pile up folders deeper than any one name says.
+        // Chained symlinks could nest directories deeper than any single name allows.
         match real_depth(fd.as_fd()) {
             Ok(depth) if depth > self.depth + DEPTH_MAX => Err(Errno::NAMETOOLONG),
             Err(Errno::NAMETOOLONG) => Err(Errno::NAMETOOLONG),
@@ -101,7 +100,7 @@ impl Root {
         }
     }
 
-    /// The folder at `place` if it is one and no link is on the way.
+    /// Opens the directory at `place` without following any symlink.
     pub(crate) fn folder_without_links(&self, place: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
         let mut fd = rustix::io::fcntl_dupfd_cloexec(&self.fd, 0)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -111,7 +110,7 @@ impl Root {
         Ok(fd)
     }
 
-    /// What `RESOLVE_IN_ROOT` means, for kernels (and emulators) without it.
+    /// Emulates `RESOLVE_IN_ROOT` for kernels and emulators that lack it.
     fn walk(&self, place: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut stack: Vec<OwnedFd> = Vec::new();
@@ -149,7 +148,7 @@ impl Root {
     }
 }
 
-/// Removes what `name` is in `parent`, with all below it; never follows it.
+/// Recursively removes `name` from `parent`, without following symlinks.
 pub(crate) fn remove_tree(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
     match rustix::fs::unlinkat(parent, name, AtFlags::empty()) {
         Err(Errno::ISDIR | Errno::PERM) => {}
@@ -183,7 +182,7 @@ fn openat2(
     }
     loop {
         match rustix::fs::openat2(root, path, flags, Mode::empty(), resolve) {
-            // A rename somewhere on the machine raced with a `..`: ask again.
+            // A rename anywhere on the host raced with resolving `..`, so retry.
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(Errno::NOSYS) => {
                 ABSENT.store(true, Ordering::Relaxed);
@@ -194,7 +193,7 @@ fn openat2(
     }
 }
 
-/// Components of the real path of an open folder.
+/// Returns the number of components in an open directory's real path.
 fn real_depth(fd: BorrowedFd<'_>) -> Result<usize, Errno> {
     use std::os::fd::AsRawFd;
     let link = format!("/proc/self/fd/{}", fd.as_raw_fd());
@@ -208,7 +207,7 @@ mod tests {
     use std::{fs, os::unix::fs::symlink};
 
     #[test]
-    fn names_are_cleaned_or_refused() {
+    fn normalises_names_and_rejects_unsafe_ones() {
         let place = |name: &[u8]| clean(name).map(|place| join(&place));
         assert_eq!(place(b"./a//b/../c/").unwrap(), b"a/c");
         assert_eq!(place(b"/etc/passwd").unwrap(), b"etc/passwd");

@@ -1,17 +1,17 @@
-//! Files that another layer has, too, are on the card once: an image's next version
-//! takes room, and writes, for what changed.
+//! Deduplicates files across layers, so that a new version of an image needs space and writes only
+//! for what changed.
 //!
-//! Where the file system can share blocks, that is done (`blocks`). Elsewhere, as on
-//! ext4, only whole files can be shared.
+//! On file systems with reflinks, blocks are shared (see `blocks`). Others, such as ext4, can share
+//! only entire files.
 //!
-//! A file becomes a hard link to the one at the same place in another layer, if owner,
-//! mode, time and every byte are the same, and neither has attributes. Layers are never
-//! written to, and overlayfs copies a file before a container does. Nothing counts who
-//! shares what but the file system: any layer may go at any time.
+//! A file becomes a hard link to the file at the same path in another layer if owner, mode, mtime
+//! and content are identical and neither has extended attributes. This is safe because layers are
+//! never modified, and overlayfs copies a file up before a container writes to it. Only the file
+//! system counts the references, so any layer can be deleted at any time.
 //!
-//! A container sees the number of links, and some tools mind: gzip leaves such a file
-//! alone, cron does not read it. So only programs, libraries and what packages
-//! install beside them are shared, unless somebody asks for all.
+//! Containers see the link count, and some tools check it: gzip skips such a file, and cron ignores
+//! it. By default, therefore, only programs, libraries and other files installed by packages are
+//! shared.
 
 use super::{blocks::Older, root::Root, stream::Member, tree::is_wanted_xattr};
 use crate::{error::Result, limits::COPY_BYTES};
@@ -27,19 +27,21 @@ use std::{
     path::PathBuf,
 };
 
-/// Bytes from which on a file is looked for: smaller ones are many, and take a block.
+/// Minimum size of a shared file. Smaller files are numerous and take only one block.
 const FILE_BYTES_MIN: u64 = 4 << 10;
-/// Layers that are looked into, each with a descriptor: the last few images'.
+/// Maximum number of layers searched, each needing a file descriptor. This covers the last few
+/// images.
 const LAYERS_MAX: usize = 64;
-/// Files that one layer shares: some 2 MB of memory.
+/// Maximum number of shared files per layer. Tracking them takes about 2 MB of memory.
 const FILES_MAX: usize = 100_000;
-/// Names that a file may have and get more: ext4 allows 65,000, and an image that
-/// takes nearly all of them must not keep the next from its own.
+/// Link count from which a file is no longer shared. ext4 allows 65,000 links, and one image that
+/// uses nearly all of them must not stop the next from creating its own hard links.
 const LINKS_MAX: u64 = 10_000;
-/// What programs and libraries begin with.
+/// The magic number of programs and shared libraries.
 const ELF: [u8; 4] = *b"\x7fELF";
-/// Folders of what is installed and then only read (Filesystem Hierarchy Standard,
-/// chapter 4): OSTree links all of them, too. Applications' own files lie elsewhere, ...
+/// Directories whose files are installed once and then only read (Filesystem Hierarchy Standard,
+/// chapter 4). OSTree hard-links all of them too. Applications keep their own files elsewhere,
+/// except in `PAGES`.
 const INSTALLED: [&str; 11] = [
     "bin",
     "sbin",
@@ -53,31 +55,31 @@ const INSTALLED: [&str; 11] = [
     "usr/local/lib",
     "usr/share",
 ];
-/// ... but for pages, which entrypoints compress.
+/// Exception to `INSTALLED`: web pages, which entrypoint scripts compress.
 const PAGES: &str = "usr/share/nginx";
 
-/// Layers whose files a new one may share.
+/// The existing layers whose files a new layer may share.
 pub(crate) struct Donors {
     layers: Vec<Root>,
     shares_all: bool,
-    /// The file system does: no file needs a second name.
+    /// The file system supports reflinks, so hard links are not needed.
     shares_blocks: bool,
-    /// Inodes: what are two files in the new layer does not become one.
+    /// Inodes already linked, so that two distinct files of the new layer never become one.
     taken: BTreeSet<u64>,
 }
 
-/// Another layer's file that is like a member in all but, maybe, its content.
+/// A file in another layer whose metadata matches an entry's. Its content may still differ.
 pub(super) struct Twin {
     folder: OwnedFd,
     file: File,
-    /// Bytes of the member's body that were read and are the same.
+    /// Number of body bytes read so far that matched.
     same: u64,
-    /// What was read after those.
+    /// The body bytes that were read after those and did not match.
     other: Vec<u8>,
 }
 
 impl Donors {
-    /// `layers`: their folders, the most likely first.
+    /// Opens the layer directories in `layers`, which are ordered by most likely match first.
     pub(crate) fn new(layers: &[PathBuf], shares_all: bool) -> Self {
         let open = layers.iter().filter_map(|path| Root::open(path).ok());
         let beside = layers.first().and_then(|layer| layer.parent());
@@ -89,8 +91,8 @@ impl Donors {
         }
     }
 
-    /// The file whose blocks a member may share that is to be `name` in the folder at
-    /// `place`: one of its size, else the newest.
+    /// Finds a file to share blocks with, for the entry `name` in the directory `place`. Prefers
+    /// one of the same size, and otherwise takes the newest.
     pub(super) fn older(&self, place: &[Vec<u8>], name: &[u8], member: &Member) -> Option<Older> {
         if !self.shares_blocks || member.size < FILE_BYTES_MIN {
             return None;
@@ -102,7 +104,8 @@ impl Donors {
         Some(Older(file))
     }
 
-    /// The twin of a member that is to be `name` in `parent`, the folder at `place`.
+    /// Finds a hard-link candidate for the entry `name` in `parent`, which is the directory at
+    /// `place`.
     pub(super) fn find(
         &mut self,
         place: &[Vec<u8>],
@@ -121,7 +124,7 @@ impl Donors {
         let mut begin = [0; ELF.len()];
         twin.file.read_exact_at(&mut begin, 0).ok()?;
         let is_only_read = begin == ELF || is_installed(place);
-        // A file may inherit an access list from its folder.
+        // A new file may inherit an ACL from its directory.
         let may = (self.shares_all || is_only_read) && !has_attributes(parent);
         (may && self.taken.insert(twin.file.metadata().ok()?.ino())).then_some(twin)
     }
@@ -144,8 +147,8 @@ impl Twin {
         })
     }
 
-    /// Reads the body as far as it is the twin's; says whether all of it is. A twin
-    /// that the card has spoilt, or cannot read, differs.
+    /// Reads the body while it matches the candidate, and returns true if all of it does. A corrupt
+    /// or unreadable candidate counts as different.
     pub(super) fn matches(&mut self, body: &mut dyn Read) -> Result<bool> {
         let (mut ours, mut theirs) = (vec![0; COPY_BYTES], Vec::new());
         loop {
@@ -165,12 +168,13 @@ impl Twin {
         }
     }
 
-    /// Gives the twin its name in `parent`, too. Not if its layer went meanwhile.
+    /// Hard-links the candidate into `parent`. Returns false on failure, for example if its layer
+    /// was deleted meanwhile.
     pub(super) fn link(&self, parent: BorrowedFd<'_>, name: &[u8]) -> bool {
         rustix::fs::linkat(&self.folder, name, parent, name, AtFlags::empty()).is_ok()
     }
 
-    /// Writes what was read of the body; gives its bytes.
+    /// Writes the part of the body that `matches` consumed. Returns its length in bytes.
     pub(super) fn give_back(self, to: &mut dyn Write) -> Result<u64> {
         let same: &mut dyn Read = &mut self.file.take(self.same);
         if io::copy(same, to)? < self.same {
@@ -191,7 +195,7 @@ fn is_installed(place: &[Vec<u8>]) -> bool {
 }
 
 fn open_regular(folder: &OwnedFd, name: &[u8]) -> Option<(File, Metadata)> {
-    // Before it is opened: an image may have any device under that name.
+    // Check the type before opening, because an image may have any device node under that name.
     let stat = rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
     if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
         return None;
@@ -202,7 +206,7 @@ fn open_regular(folder: &OwnedFd, name: &[u8]) -> Option<(File, Metadata)> {
     Some((file, about))
 }
 
-/// Whether it may have any that an archive can give.
+/// Returns true if the file may have any extended attribute that an archive can set.
 fn has_attributes(fd: BorrowedFd<'_>) -> bool {
     let mut names = [0_u8; 256];
     match rustix::fs::flistxattr(fd, &mut names[..]) {

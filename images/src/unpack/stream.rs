@@ -1,6 +1,6 @@
-//! A tar read member by member with bounded memory: the tar crate keeps long
-//! names and PAX records whole, so the bytes it may read between two bodies
-//! are metered; bodies are exact or an error; counts and sizes have limits.
+//! Reads a tar entry by entry with bounded memory. The tar crate buffers long names and PAX records
+//! completely, so the bytes that it may read between two bodies are limited. A body that is shorter
+//! than declared is an error. Entry counts and sizes are limited too.
 
 use crate::{
     compression::invalid,
@@ -17,14 +17,14 @@ use tar::{Archive, EntryType};
 /// Prefix of a PAX record that carries an extended attribute.
 const XATTR_RECORD: &[u8] = b"SCHILY.xattr.";
 
-/// One member's header, read but not believed.
+/// A parsed but untrusted entry header.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub(crate) name: Vec<u8>,
     pub(crate) kind: EntryType,
     /// Target of a link, else empty.
     pub(crate) link: Vec<u8>,
-    /// Bytes of the body.
+    /// Size of the body in bytes.
     pub(crate) size: u64,
     /// Permission and set-id bits only.
     pub(crate) mode: u32,
@@ -38,23 +38,23 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// For messages.
+    /// Returns the quoted name for error messages.
     pub(crate) fn name(&self) -> String {
         format!("{:?}", String::from_utf8_lossy(&self.name))
     }
 }
 
-/// Bounds on one tar.
+/// Limits for one tar.
 pub(crate) struct Bounds {
     pub(crate) entries_max: u64,
     pub(crate) bytes_max: u64,
-    /// Bytes that sparse files may have and the tar has not: no decoder sees
-    /// these grow.
+    /// Maximum total size of the holes in sparse files. The decompression ratio limit does not
+    /// cover them.
     pub(crate) holes_max: u64,
 }
 
-/// Calls `visit` for each member with its body, which it need not read.
-/// Errors name the member they happened at.
+/// Calls `visit` for each entry with its body, which it need not read. Errors include the entry's
+/// name.
 pub(crate) fn each_member(
     from: impl Read,
     bounds: &Bounds,
@@ -107,7 +107,7 @@ pub(crate) fn each_member(
     Ok(())
 }
 
-/// Reads what is left: a digest is of all bytes, also those after the end.
+/// Reads the rest of a stream, because a digest also covers any bytes after the end of the tar.
 pub(crate) fn skip(from: &mut dyn Read) -> io::Result<()> {
     let mut buffer = vec![0; COPY_BYTES.min(16 << 10)];
     while from.read(&mut buffer)? > 0 {}
@@ -135,7 +135,7 @@ fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Member> {
     let size = entry.size();
     let header = entry.header();
     let mut kind = header.entry_type();
-    // As tars from before POSIX spell a folder.
+    // Pre-POSIX tars mark a directory only by a trailing slash.
     if header.as_bytes().get(156) == Some(&0) && name.ends_with(b"/") {
         kind = EntryType::Directory;
     }
@@ -146,7 +146,7 @@ fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Member> {
         || kind.is_block_special()
         || kind.is_fifo();
     if bodiless && size > 0 {
-        // Parsers disagree whether the body is there: refuse the ambiguity.
+        // Parsers disagree on whether such a body is present, so reject the ambiguous entry.
         return Err(invalid(format!(
             "entry {:?} of a kind without a body claims one of {size} bytes",
             String::from_utf8_lossy(&name)
@@ -179,7 +179,7 @@ fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Member> {
     })
 }
 
-/// PAX times: decimal seconds with a fraction.
+/// Parses a PAX timestamp (decimal seconds with a fraction) into seconds and nanoseconds.
 fn parse_time(text: &str) -> Option<(i64, i64)> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits: String = fraction
@@ -194,7 +194,7 @@ fn parse_time(text: &str) -> Option<(i64, i64)> {
     }
 }
 
-/// What is wrong with a header, and after which entry.
+/// Converts a header error to one that names the preceding entry.
 pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
     let place = if last.is_empty() {
         "first entry".into()
@@ -209,7 +209,7 @@ pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
             "archive/tar: invalid tar header: this is not a tar archive".into()
         }
         io::ErrorKind::Other => {
-            // What follows a colon is some of the archive, which may be anything.
+            // Drop the text after the colon, which quotes arbitrary archive data.
             let what = text.split(':').next().unwrap_or_default();
             format!("archive/tar: invalid tar header ({what})")
         }
@@ -218,7 +218,7 @@ pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
     Error::invalid(reason).within(place)
 }
 
-/// Bytes may pass while the allowance lasts.
+/// A reader that fails once its byte allowance is used up.
 struct Metered<R> {
     from: R,
     allowance: Rc<Cell<u64>>,
@@ -244,13 +244,13 @@ impl<R: Read> Read for Metered<R> {
     }
 }
 
-/// A body that ends where its header says or fails.
+/// A body reader that fails if the data ends before the size in its header.
 struct Exact<'a, R> {
     from: R,
     rest: u64,
-    /// Bytes of the tar that were read.
+    /// Bytes read from the underlying tar.
     passed: &'a Cell<u64>,
-    /// Bytes that were none of these, of all bodies.
+    /// Bytes of sparse holes in all bodies so far, which were not read from the tar.
     holes: &'a Cell<u64>,
     holes_max: u64,
 }

@@ -1,8 +1,7 @@
-//! Members of a layer become files of a folder that overlayfs can stack: a
-//! whiteout is a character device 0/0, an opaque folder has overlayfs' mark.
-//! Owners, modes with set-id bits, times, device nodes and file capabilities
-//! are kept, as Docker keeps them; attributes that would speak to overlayfs
-//! itself are not taken from an archive.
+//! Writes a layer's entries into a directory in overlayfs format: a whiteout is a 0/0 character
+//! device, and an opaque directory has the overlayfs xattr. As in Docker, owners, modes (with
+//! setuid and setgid), timestamps, device nodes and file capabilities are preserved. Xattrs that
+//! would control overlayfs are never taken from an archive.
 
 use crate::{
     error::{Error, Kind, Result},
@@ -24,22 +23,22 @@ use std::{
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// Aufs' own bookkeeping, which old Docker layers contain.
+/// Prefix of AUFS metadata files, which old Docker layers contain.
 const AUFS: &[u8] = b".wh..wh.";
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
-/// Mode of a folder that no layer describes, as Docker makes it.
+/// Mode of a directory that has no entry in any layer, as in Docker.
 const IMPLIED_MODE: u32 = 0o755;
 
-/// A layer's folder while it is filled.
+/// A layer directory being populated.
 pub(crate) struct Tree {
     root: Root,
-    /// The layers below, the nearest first: they describe folders that this
-    /// layer only implies.
+    /// The lower layers, nearest first. They supply the metadata of directories that have no entry
+    /// in this layer.
     parents: Vec<Root>,
     donors: Donors,
-    /// The last parent used: members come folder by folder.
+    /// The last parent directory, cached because entries are grouped by directory.
     recent: Option<(Place, OwnedFd)>,
-    /// Folders whose times are set at the end.
+    /// Directories whose timestamps are set at the end.
     deferred: Vec<(Place, (i64, i64))>,
     deferred_bytes: usize,
     root_is_opaque: bool,
@@ -64,7 +63,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Adds one member.
+    /// Unpacks one entry.
     pub(crate) fn add(&mut self, member: &Member, body: &mut dyn Read) -> Result<()> {
         if member.kind.is_pax_global_extensions() {
             return Ok(());
@@ -83,7 +82,7 @@ impl Tree {
         if let Some(hidden) = hidden {
             check_hidden(hidden)?;
             if !self.is_below(&place, hidden) {
-                // Overlayfs shows a whiteout that hides nothing as a device.
+                // Skip it, because overlayfs shows a whiteout that hides nothing as a device.
                 return Ok(());
             }
         }
@@ -96,14 +95,13 @@ impl Tree {
         result
     }
 
-    /// Sets what had to wait; gives the bytes of all files.
+    /// Applies the deferred changes. Returns the total size of the files in bytes.
     pub(crate) fn finish(mut self) -> Result<u64> {
         if self.root_is_opaque {
             self.hide_all_below()?;
         }
         while let Some((place, modified)) = self.deferred.pop() {
-            // A later member may have replaced the folder: then there is
-            // nothing to set.
+            // A later entry may have replaced the directory, in which case there is nothing to set.
             if let Ok(folder) = self.root.folder_without_links(&place) {
                 rustix::fs::futimens(&folder, &times(modified))?;
             }
@@ -111,7 +109,7 @@ impl Tree {
         Ok(self.size)
     }
 
-    /// The member's folder, made where the archive only implies it.
+    /// Opens an entry's parent directory, creating it if the archive has no entry for it.
     fn parent(&mut self, place: &[Vec<u8>]) -> Result<OwnedFd> {
         if let Some((recent, fd)) = self.recent.take()
             && recent == place
@@ -147,8 +145,8 @@ impl Tree {
         Ok(above)
     }
 
-    /// Takes mode, owner and times for a folder from the layer below, so that
-    /// implying it does not change how it looks in the stack.
+    /// Copies a directory's mode, owner and mtime from the lower layers, so that creating it
+    /// implicitly does not change the merged view.
     fn copy_folder(&mut self, place: &[Vec<u8>], to: &OwnedFd) -> Result<()> {
         let below = self
             .parents
@@ -201,7 +199,7 @@ impl Tree {
         )?)
     }
 
-    /// Some layer beneath has the name, if only as a whiteout.
+    /// Returns true if any lower layer has `name`, even as a whiteout.
     fn is_below(&self, place: &[Vec<u8>], name: &[u8]) -> bool {
         self.parents.iter().any(|parent| {
             let folder = parent.folder_without_links(place);
@@ -211,7 +209,8 @@ impl Tree {
         })
     }
 
-    /// Overlayfs never treats a layer's root as opaque: hide name by name.
+    /// Creates a whiteout for each top-level name of the lower layers, because overlayfs never
+    /// treats a layer's root as opaque.
     fn hide_all_below(&mut self) -> Result<()> {
         for parent in &self.parents {
             for entry in Dir::read_from(parent.fd())? {
@@ -251,7 +250,7 @@ impl Tree {
                 rustix::fs::symlinkat(member.link.as_slice(), parent, name)
             })?;
             own(parent, name, member)?;
-            // Docker counts what a link says as its size.
+            // Docker counts the length of a symlink's target as its size.
             self.size += member.link.len() as u64;
         } else {
             let node = match kind {
@@ -292,7 +291,7 @@ impl Tree {
         let was_hidden = is_whiteout(parent, name);
         let mkdir = || rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
         match mkdir() {
-            // A folder twice is merged, anything else replaced.
+            // Merge with an existing directory, and replace anything else.
             Err(Errno::EXIST) if is_folder(parent, name) => {}
             Err(Errno::EXIST) => replacing(parent, name, mkdir)?,
             result => result?,
@@ -369,7 +368,7 @@ impl Tree {
             Err(Errno::EXIST) if is_same(from.as_fd(), &last, parent, name) => Ok(()),
             Err(Errno::EXIST) => replacing(parent, name, link).map_err(|e| wrong(&e.message)),
             Err(Errno::NOENT) => Err(wrong("no such file in this layer")),
-            // Not the archive's fault, as when the card is full.
+            // Not caused by the archive, for example a full disk.
             Err(other) => Err(other.into()),
         }
     }
@@ -386,7 +385,7 @@ impl Tree {
     }
 }
 
-/// Runs `make`; if something has the name already, that goes first.
+/// Runs `make`. If `name` already exists, removes it and runs `make` again.
 fn replacing<T>(
     parent: BorrowedFd<'_>,
     name: &[u8],
@@ -408,8 +407,8 @@ fn check_hidden(name: &[u8]) -> Result<()> {
     }
 }
 
-/// Hides `name` of the layers below. What this very layer has under the name
-/// stays: a whiteout speaks of lower layers only, in whatever order it comes.
+/// Hides `name` in the lower layers. An entry of that name in this layer stays, because a whiteout
+/// applies only to lower layers, regardless of entry order.
 fn white_out(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
     let mode = Mode::empty();
     match rustix::fs::mknodat(parent, name, FileType::CharacterDevice, mode, 0) {
@@ -428,8 +427,8 @@ fn white_out(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
     }
 }
 
-/// Owner, mode and attributes of an open file or folder. The owner first:
-/// changing it clears set-id bits and capabilities.
+/// Sets the owner, mode and xattrs of an open file or directory. The owner is set first, because
+/// changing it clears setuid, setgid and capabilities.
 fn describe(fd: BorrowedFd<'_>, member: &Member) -> Result<()> {
     rustix::fs::fchown(
         fd,
@@ -442,7 +441,7 @@ fn describe(fd: BorrowedFd<'_>, member: &Member) -> Result<()> {
             continue;
         }
         match rustix::fs::fsetxattr(fd, name.as_slice(), value, XattrFlags::empty()) {
-            // The file system keeps none of this kind; Docker goes on as well.
+            // The file system does not support this xattr. Docker ignores that too.
             Ok(()) | Err(Errno::NOTSUP) => {}
             Err(Errno::PERM) if name.starts_with(b"user.") => {}
             Err(e) => {
@@ -454,9 +453,9 @@ fn describe(fd: BorrowedFd<'_>, member: &Member) -> Result<()> {
     Ok(())
 }
 
-/// Capabilities, access lists and users' own. Not `trusted.`: an archive
-/// could redirect overlayfs to other files; not other `security.`: labels are
-/// this machine's business.
+/// Returns true for capabilities, ACLs and `user.` xattrs other than overlayfs's own. `trusted.` is
+/// excluded, because an archive could redirect overlayfs to other files. Other `security.` xattrs
+/// are excluded, because security labels are up to the host.
 pub(super) fn is_wanted_xattr(name: &[u8]) -> bool {
     let of_users = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     let known: [&[u8]; 3] = [
@@ -516,7 +515,8 @@ fn reason(e: Errno) -> String {
     Error::from(e).message
 }
 
-/// Why a member's folder cannot be used; the archive's fault but for a disk's.
+/// Builds the error for an unusable parent directory. It blames the archive, except for disk and
+/// resource errors.
 fn parent_error(place: &[Vec<u8>], e: Errno) -> Error {
     let shown = String::from_utf8_lossy(&join(place)).into_owned();
     let kind = match e {
