@@ -1,31 +1,30 @@
 //! Connections between nodes: one QUIC endpoint on one UDP port.
 //!
-//! Owns: the endpoint, connections, what waits to be sent, dialing. Mutual TLS
-//! 1.3 with ALPN `skep/1`; a node's id is its server name.
+//! Owns the endpoint, the connections, the send queues and dialing. Uses mutual TLS 1.3 with
+//! ALPN `skep/1`; a node's ID is its server name. A lane is an ordered class of messages.
 //!
 //! ```text
-//!   send ──► queue a lane ──► writer ─┐                 ┌► reader a stream ─► Heard::Received
-//!   datagram ─────────────────────────┼── connection ───┼► Heard::Datagram
-//!   open ──► stream both ways ────────┘  one a peer     └► Event::Api, File, Image, Join
+//!   send ──► lane queue ──► writer ──┐                 ┌► stream reader ─► Heard::Received
+//!   datagram ────────────────────────┼── connection ───┼► Heard::Datagram
+//!   open ──► bidirectional stream ───┘  one per peer   └► Event::Api, File, Image, Join
 //! ```
 //!
-//! Frames of containers have connections of their own (see [`frames`]), on the
-//! same port.
+//! Overlay frames use separate connections on the same port (see [`frames`]).
 //!
-//! **Invariants:** who sends is proven by the connection, never by what is
-//! said. Nobody waits for a peer: `send` queues or drops, by the lane's policy.
-//! What comes is taken as fast as its reader takes events; else QUIC has the
-//! sender wait. Memory is bounded whatever a peer does (see [`limits`]), and
-//! one that breaks the rules is cut off with a reason in the log.
+//! **Invariants:**
+//! - The sender's identity comes from the connection, never from message contents.
+//! - `send` never waits for a peer; it queues or drops according to the lane's policy.
+//! - Input is read only as fast as events are consumed; QUIC flow control slows the sender.
+//! - Memory is bounded whatever a peer does (see [`limits`]). A peer that violates the
+//!   protocol is disconnected, and the reason is logged.
 //!
-//! A peer that moves is followed by QUIC itself; when the address that this
-//! endpoint is bound to is gone, it binds anew. One that is nowhere to be
-//! reached any more is looked for on the local link.
+//! QUIC migration follows a peer whose address changes. If the local address disappears, the
+//! endpoint rebinds. A peer that is unreachable at all known addresses is searched by mDNS.
 //!
-//! A connection that nobody used for [`limits::IDLE`] is gone, and the next message
-//! makes another: in a large cluster only those to gossip's neighbours last.
+//! A connection closes after [`limits::IDLE`] without use, and the next message redials. In
+//! a large cluster, only the connections to gossip neighbours stay open.
 //!
-//! Does not know: what messages mean, who should be a member, Docker.
+//! The transport neither interprets messages nor decides membership.
 
 mod accept;
 mod dial;
@@ -70,42 +69,41 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tls::Standing;
 
-/// What the endpoint is made with.
+/// Configuration of the endpoint.
 pub(crate) struct Settings {
-    /// The one UDP port.
+    /// The UDP address to listen on.
     pub(crate) listen: SocketAddr,
     pub(crate) key: Arc<NodeKey>,
     pub(crate) clock: Arc<Clock>,
-    /// Who takes the frames that others bring.
+    /// Callback for received overlay frames.
     pub(crate) landing: Landing,
 }
 
-/// What happened between nodes.
+/// An event that the transport reports to the agent.
 pub(crate) enum Event {
-    /// What the engine is to know of.
+    /// Input for the engine.
     Heard(Heard),
-    /// A node wants to talk HTTP to this node's API.
+    /// A node opened an HTTP stream to this node's API.
     Api { from: Peer, stream: Stream },
-    /// A node asks for a secret or config that its task is to have.
+    /// A node requests a secret or config for one of its tasks.
     File { from: Peer, stream: Stream },
-    /// A node asks about an image.
+    /// A node sends an image request.
     Image { from: Peer, stream: Stream },
-    /// Somebody wants to become a member, or to have another certificate.
+    /// A node requests to join or to renew its certificate.
     Join {
-        /// Where the asker's packets come from: its own UDP port.
+        /// The request's source address, which is the node's own UDP port.
         from: SocketAddr,
         ask: JoinAsk,
         reply: JoinReply,
     },
-    /// That member refuses this node as one that was removed. It may be wrong,
-    /// or lie: the managers know.
+    /// That member rejected this node as removed. The claim is unverified; only the managers are
+    /// authoritative.
     Unwelcome(NodeId),
-    /// That member refuses this node's certificate as one that has run out, by
-    /// its own clock.
+    /// That member rejected this node's certificate as expired, according to its own clock.
     Expired(NodeId),
 }
 
-/// The endpoint. A clone is the same one.
+/// Handle to the endpoint. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Transport(Arc<Shared>);
 
@@ -115,20 +113,21 @@ struct Shared {
     key: Arc<NodeKey>,
     clock: Arc<Clock>,
     events: Sender<Event>,
-    /// Has the local link asked for members.
+    /// Triggers an mDNS query for members.
     lost: Sender<()>,
     members: Mutex<Members>,
-    /// Handshakes under way that others began.
+    /// Slots for incoming handshakes.
     handshakes: Arc<Places>,
     joins: AtomicUsize,
-    /// Connections of peers that have proven nothing.
+    /// Slots for unauthenticated connections.
     strangers: Arc<Places>,
-    /// Lines written about such, and since when they are counted.
+    /// Rate limit for logging about unauthenticated peers: start of the window, and lines counted
+    /// in it.
     lines: Mutex<Option<(Instant, u32)>>,
     frames: frames::Ways,
 }
 
-/// Who this node is to others, and who they are.
+/// This node's TLS identity, the removed nodes and the per-peer state.
 #[derive(Default)]
 struct Members {
     standing: Option<Arc<Standing>>,
@@ -137,11 +136,11 @@ struct Members {
 }
 
 impl Transport {
-    /// Binds the port and begins. Without a membership nobody gets in, and
-    /// only [`Transport::join`] leads out.
+    /// Binds the port and starts the background tasks. Without `member`, no connections are
+    /// accepted and only [`Transport::join`] can connect out.
     ///
     /// # Errors
-    /// When the port is taken, or the certificates cannot be used.
+    /// The port is in use, or the certificates are unusable.
     pub(crate) fn start(
         settings: Settings,
         member: Option<&Membership>,
@@ -172,9 +171,8 @@ impl Transport {
         Ok(transport)
     }
 
-    /// Shows another certificate from now on, or believes other authorities.
-    /// Connections made with another certificate are made anew, without a gap.
-    /// `None`: the cluster is left, and all connections are closed.
+    /// Switches to a new certificate or set of CAs. Connections that use an older certificate are
+    /// replaced without interruption. `None` leaves the cluster and closes all connections.
     pub(crate) fn present(&self, member: Option<&Membership>) -> Result<()> {
         let shared = &self.0;
         let mut members = shared.members();
@@ -207,9 +205,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Whom to believe from now on. Connections that would not be made any
-    /// more are closed: those of removed nodes, and those with a certificate of
-    /// an authority that is trusted no more. So re-issue before that.
+    /// Updates the trusted CAs and the removed nodes. Closes the connections of removed nodes and
+    /// of peers whose CA is no longer trusted, so reissue certificates before dropping a CA.
     pub(crate) fn trust(&self, trust: &Trust) -> Result<()> {
         let shared = &self.0;
         let mut members = shared.members();
@@ -252,9 +249,10 @@ impl Transport {
         Ok(())
     }
 
-    /// Queues a message; dials when there is no connection. Never waits. What
-    /// cannot be sent is dropped, by the policy of its lane, and nobody is
-    /// told: the other end's answer, or [`Heard::Connected`], is the proof.
+    /// Queues a message and dials if there is no connection. Never blocks.
+    ///
+    /// A message that cannot be sent is silently dropped, according to its lane's policy. Callers
+    /// must rely on the peer's response or on [`Heard::Connected`].
     pub(crate) fn send(&self, to: &Contact, message: &Message) {
         let Some(slot) = self.0.slot(to) else {
             return;
@@ -277,8 +275,8 @@ impl Transport {
         dial::when_needed(&self.0, &slot);
     }
 
-    /// Sends a datagram of at most [`DATAGRAM_MAX`] bytes; dials when there is
-    /// no connection, and keeps the newest few meanwhile. It may get lost.
+    /// Sends an unreliable datagram of at most [`DATAGRAM_MAX`] bytes. If there is no connection,
+    /// dials and queues the newest few.
     pub(crate) fn datagram(&self, to: &Contact, bytes: Vec<u8>) {
         if bytes.len() > DATAGRAM_MAX {
             log::error!(
@@ -305,27 +303,25 @@ impl Transport {
         }
     }
 
-    /// Sends a frame of a network to a node, in datagrams of a connection of
-    /// their own: no heartbeat waits behind them. Never waits: what cannot be
-    /// sent is dropped.
+    /// Sends an overlay frame to a node. Frames use a separate connection, so they do not delay
+    /// heartbeats. Never blocks; drops the frame if it cannot be sent.
     pub(crate) fn carry(&self, to: &Contact, vni: u32, frame: &[u8]) {
         frames::carry(&self.0, to, vni, frame);
     }
 
-    /// A stream both ways to a node, for one conversation.
+    /// Opens a bidirectional stream to a node.
     ///
     /// # Errors
-    /// When it cannot be reached in time.
+    /// The node cannot be reached in time.
     pub(crate) async fn open(&self, to: &Contact, kind: Kind) -> Result<Stream> {
         dial::open(&self.0, to, kind).await
     }
 
-    /// Asks a manager at an address for a certificate. `digests` are of the
-    /// authorities that are believed: a token's, or those of the cluster that
-    /// this node is in already.
+    /// Requests a certificate from the manager at `addr`. `digests` identify the trusted CAs: the
+    /// one in the join token, or those of this node's current cluster.
     ///
     /// # Errors
-    /// When nobody answers there in time, or it is not that cluster's manager.
+    /// The request times out, or the server is not a manager of that cluster.
     pub(crate) async fn join(
         &self,
         addr: SocketAddr,
@@ -335,7 +331,7 @@ impl Transport {
         join::ask(&self.0, addr, digests, &ask).await
     }
 
-    /// Where a node may be: as told, as last seen, and as it says on the local link.
+    /// Returns a node's candidate addresses: advertised, last connected and found by mDNS.
     pub(crate) fn places(&self, of: &Contact) -> Vec<SocketAddr> {
         let slot = self.0.known_slot(of);
         let mut places = slot.map_or_else(Vec::new, |slot| slot.state().dial.places());
@@ -345,7 +341,7 @@ impl Transport {
         places
     }
 
-    /// Says good-bye to all, and lets go of the port.
+    /// Closes all connections and releases the port.
     pub(crate) async fn stop(&self) {
         let code = quinn::VarInt::from_u32(CloseCode::Stopping as u32);
         self.0
@@ -360,7 +356,7 @@ impl Transport {
 }
 
 impl Members {
-    /// Once more: who is believed may have changed during the handshake.
+    /// Verifies a peer again, because trust may have changed during the handshake.
     fn welcome(&self, node: &NodeId, shown: &tls::Shown) -> bool {
         let standing = self.standing.as_ref();
         let is_believed = standing.is_some_and(|it| it.judge.still(shown).is_ok());
@@ -383,14 +379,15 @@ impl Shared {
         members.standing = Some(Arc::new(standing));
     }
 
-    /// The place of a node that may be talked to, which is at `to`.
+    /// Returns the state of a peer and updates its advertised address. Returns `None` if this node
+    /// may not contact it.
     fn slot(&self, to: &Contact) -> Option<Arc<Slot>> {
         let slot = self.known_slot(to)?;
         slot.state().dial.told = to.addr;
         Some(slot)
     }
 
-    /// The same; `to` is only believed when nothing else is known.
+    /// Like `slot`, but uses the address in `to` only if the peer is new.
     fn known_slot(&self, to: &Contact) -> Option<Arc<Slot>> {
         let mut members = self.members();
         if to.node == self.node || members.standing.is_none() || members.removed.contains(&to.node)
@@ -412,7 +409,7 @@ impl Shared {
     }
 
     async fn tell(&self, event: Event) {
-        // Nobody listens any more: the agent stops.
+        // The receiver is gone only when the agent is stopping.
         let _ = self.events.send(event).await;
     }
 
@@ -420,7 +417,7 @@ impl Shared {
         self.tell(Event::Heard(heard)).await;
     }
 
-    /// Takes in a connection to a proven peer, and drives it.
+    /// Registers a connection to an authenticated peer and spawns its driver task.
     async fn take(self: &Arc<Self>, link: Arc<Link>) {
         let slot = {
             let shown = link.shown();
@@ -470,15 +467,15 @@ impl Shared {
             }
             Settled::Instead { anew: false } | Settled::Loses => {}
         }
-        // The certificate may have changed during the handshake: [`present`]
-        // saw nothing of this connection.
+        // The certificate may have changed during the handshake, before [`present`] could see this
+        // connection.
         if link.is_current() && self.standing().is_some_and(|it| it.leaf != link.own) {
             dial::again_later(self, &slot);
         }
         crate::threads::spawn(link::run(self.clone(), slot.clone(), link)).detach();
     }
 
-    /// A connection is at its end.
+    /// Cleans up after a connection has closed, and redials if necessary.
     async fn ended(self: &Arc<Self>, slot: &Arc<Slot>, link: &Arc<Link>) {
         let _changing = slot.changing.lock().await;
         let was_current = {
@@ -488,7 +485,7 @@ impl Shared {
                 state.link = None;
                 match link.since.elapsed() > limits::AT_ONCE {
                     true => state.dial.failures = 0,
-                    // One that ends at once is no better than none.
+                    // A connection that closes immediately counts as a failed dial.
                     false => state.dial.failed(spread()),
                 }
             } else {
@@ -499,7 +496,7 @@ impl Shared {
         if was_current {
             let why = link.connection.close_reason();
             if matches!(why, Some(ConnectionError::LocallyClosed)) {
-                // Silent, or somewhere else: frames would go nowhere, too.
+                // The peer timed out or moved, so its frame connections are dead too.
                 self.frames.cut(|node, _| *node == link.node);
             }
             if why.as_ref().is_some_and(link::is_removal) {
@@ -517,12 +514,12 @@ impl Shared {
     }
 }
 
-/// A lock that a panic elsewhere does not take along.
+/// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A byte of chance, to spread what many would do at once.
+/// Returns a random byte for jitter.
 fn spread() -> u8 {
     let mut byte = [128];
     let _ = rustix::rand::getrandom(&mut byte, rustix::rand::GetRandomFlags::empty());

@@ -1,10 +1,8 @@
-//! Every node that was heard of: what waits for it, the connection to it, and
-//! how dialing it goes.
+//! Per-peer state: send queues, the current connection and dial backoff.
 //!
-//! **Invariants:** at most one connection to a node is used at a time, and of
-//! two dialed at once both ends choose the same: the one that the lower node
-//! id dialed. What waits stays when the connection changes; lanes move over
-//! one message after another. Nothing is keyed by an address.
+//! **Invariants:** at most one connection to a node is in use at a time. After a simultaneous dial,
+//! both sides keep the connection that the lower node ID dialed. Queued messages survive a change
+//! of connection, and lanes switch between messages. State is keyed by node ID, never by address.
 
 use super::limits;
 use super::link::{CloseCode, Link, close};
@@ -18,20 +16,20 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Lanes in the order of their variants.
+/// Number of lanes. The arrays are indexed by `Lane` variant.
 const LANES: usize = 4;
 
-/// One node.
+/// The state of one peer.
 pub(super) struct Slot {
     pub(super) node: NodeId,
     state: Mutex<SlotState>,
-    /// Held while it changes which connection is used and that is told, so
-    /// that the last event tells how it is.
+    /// Held while the current connection is changed and the event is sent, so that the last event
+    /// matches the actual state.
     pub(super) changing: smol::lock::Mutex<()>,
-    /// Whose turn it is to write on a lane.
+    /// Per-lane lock, held by the connection that writes the lane.
     turns: [smol::lock::Mutex<()>; LANES],
-    /// Rung when something is put on a lane, by a place that its writer takes: a
-    /// channel for the same has 640 bytes.
+    /// Wakes a lane's writer when a message is queued. A semaphore is used because a channel would
+    /// take 640 bytes.
     bells: [Semaphore; LANES],
 }
 
@@ -39,20 +37,20 @@ pub(super) struct SlotState {
     queues: [Queue; LANES],
     datagrams: VecDeque<Vec<u8>>,
     pub(super) link: Option<Arc<Link>>,
-    /// Connections that were replaced and are not closed yet, the oldest first.
+    /// Replaced connections that are still open, oldest first.
     pub(super) lingering: Vec<Arc<Link>>,
     pub(super) dial: Dial,
-    /// Who waits for a connection; dropped when there is none to be had.
+    /// Tasks waiting for a connection. The senders are dropped if the dial fails.
     pub(super) waiting: Vec<Sender<Arc<Link>>>,
 }
 
-/// How dialing goes.
+/// Candidate addresses and backoff state for dialing a peer.
 pub(super) struct Dial {
-    /// Where others say it is.
+    /// The peer's advertised address.
     pub(super) told: SocketAddr,
-    /// Where it was last.
+    /// The address of the last connection.
     pub(super) seen: Option<SocketAddr>,
-    /// Where it says on the local link that it is.
+    /// The address found by mDNS.
     pub(super) nearby: Option<SocketAddr>,
     pub(super) is_running: bool,
     pub(super) failures: u32,
@@ -60,7 +58,7 @@ pub(super) struct Dial {
 }
 
 impl Dial {
-    /// All places where it may be.
+    /// Returns all candidate addresses, without duplicates.
     pub(super) fn places(&self) -> Vec<SocketAddr> {
         let mut places = vec![self.told];
         for place in [self.seen, self.nearby].into_iter().flatten() {
@@ -71,33 +69,32 @@ impl Dial {
         places
     }
 
-    /// Where to try next: all of them by turns.
+    /// Returns the next address to try, in round-robin order.
     pub(super) fn address(&self) -> SocketAddr {
         let places = self.places();
         let turn = self.failures as usize % places.len();
         places.get(turn).copied().unwrap_or(self.told)
     }
 
-    /// Takes note of a failure.
+    /// Records a failed dial and sets the backoff. `spread` is a random byte.
     pub(super) fn failed(&mut self, spread: u8) {
         let pause = limits::BACKOFF_MIN.saturating_mul(1 << self.failures.min(8));
         let pause = pause.min(limits::BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
-        // Half to whole of it, so that nodes that failed together do not try
-        // together.
+        // Jitter to 50-100%, so that nodes that failed together do not retry together.
         let pause = pause.mul_f32(0.5 + f32::from(spread) / 512.0);
         self.not_before = Instant::now() + pause;
     }
 }
 
-/// What a new connection is to its slot.
+/// The outcome of registering a new connection.
 pub(super) enum Settled {
-    /// The first: the node is connected.
+    /// There was no connection before.
     First,
-    /// It takes over; this says whether what was sent on the old one may be
-    /// lost, or one of the two has another role on this one.
+    /// It replaces the old one. `anew` is true if data sent on the old one may be lost, or if
+    /// either node's role has changed.
     Instead { anew: bool },
-    /// The other one stays in use.
+    /// The existing connection stays in use.
     Loses,
 }
 
@@ -138,28 +135,29 @@ impl Slot {
         &self.turns[lane as usize]
     }
 
-    /// `since`: the version that it came with.
+    /// Queues a message and wakes the lane's writer. `since` is the protocol version that
+    /// introduced the message.
     pub(super) fn push(&self, lane: Lane, frame: Frame, since: u16) -> Pushed {
         let pushed = self.state().queues[lane as usize].push(lane, frame, since);
         let bell = &self.bells[lane as usize];
-        // One that has rung already is heard anyway.
+        // One pending wakeup is enough.
         if bell.available_permits() == 0 {
             bell.add_permits(1);
         }
         pushed
     }
 
-    /// The next that may be said in that version.
+    /// Pops the next message that protocol `version` supports.
     pub(super) fn pop(&self, lane: Lane, version: u16) -> Option<Frame> {
         self.state().queues[lane as usize].pop(version)
     }
 
-    /// Something waits on the lane, or did.
+    /// Waits until a message is queued on the lane. May wake spuriously.
     pub(super) async fn rung(&self, lane: Lane) {
         self.bells[lane as usize].acquire().await.forget();
     }
 
-    /// Keeps a datagram until there is a connection; only the newest few.
+    /// Queues a datagram until there is a connection. Keeps only the newest few.
     pub(super) fn keep(&self, bytes: Vec<u8>) {
         let mut state = self.state();
         while state.datagrams.len() >= limits::DATAGRAMS_KEPT {
@@ -186,8 +184,7 @@ impl Slot {
                 }
                 old.supersede();
                 state.lingering.push(old.clone());
-                // Of two dialed at once one may be made before a promotion
-                // and one after it.
+                // In a simultaneous dial, one connection may predate a promotion.
                 let roles = |link: &Link| (link.own_role, link.role);
                 let anew = !at_once || roles(new) != roles(&old);
                 Settled::Instead { anew }
@@ -205,13 +202,14 @@ impl Slot {
 }
 
 impl SlotState {
-    /// Every connection on which the node can still say something.
+    /// Returns all open connections: the current one and the replaced ones.
     pub(super) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.link.iter().chain(&self.lingering)
     }
 
-    /// Whether one more may linger. One that a stream has kept for long makes way:
-    /// who follows a log for months is not to keep newer certificates out.
+    /// Returns true if there is room for another replaced connection. If full, closes the oldest
+    /// once it is old enough, so that a long-lived stream such as a log follower cannot block
+    /// certificate renewals.
     pub(super) fn make_room(&mut self) -> bool {
         let is_full = self.lingering.len() >= limits::LINGERING_MAX;
         let is_old = |link: &Arc<Link>| link.since.elapsed() >= limits::IDLE;
@@ -233,7 +231,7 @@ impl SlotState {
         !is_quiet || !self.datagrams.is_empty() || !self.waiting.is_empty()
     }
 
-    /// Gives up what waits: it would come late, and will be said again.
+    /// Drops everything that is queued. It would arrive late, and the senders will resend it.
     pub(super) fn give_up(&mut self) {
         self.queues.iter_mut().for_each(Queue::clear);
         self.datagrams.clear();
@@ -241,12 +239,12 @@ impl SlotState {
     }
 }
 
-/// Resolves when another connection took over.
+/// Waits until another connection has replaced this one.
 pub(super) async fn superseded(link: &Link) {
     link.superseded.wait().await;
 }
 
-/// Until a moment; not at all when it is past.
+/// Sleeps until `moment`. Returns immediately if it has passed.
 pub(super) async fn until(moment: Instant) {
     let left = moment.saturating_duration_since(Instant::now());
     if left > Duration::ZERO {

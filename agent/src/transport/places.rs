@@ -1,11 +1,11 @@
-//! Places for peers that have proven nothing yet.
+//! A fair, bounded pool of slots for unauthenticated peers.
 //!
-//! There are only so many, and whoever reaches the port can ask for all of
-//! them. So one who comes late gets the place of somebody who has more than it
-//! would then have, by network first and by address then.
+//! Any host that reaches the port could take all slots. When the pool is full, a new peer therefore
+//! evicts one that holds more slots than the new peer would, compared first by network and then by
+//! address.
 //!
-//! **Invariant:** who holds no more than its share keeps its places: many nodes
-//! that come at once, also from behind one router, get in one after the other.
+//! **Invariant:** a peer within its fair share is never evicted. So when many nodes connect at
+//! once, even from behind one NAT, they all get in eventually.
 
 use super::lock;
 use smol::channel::{Receiver, Sender};
@@ -19,17 +19,17 @@ pub(super) struct Places {
     held: Mutex<Held>,
 }
 
-/// By number: who came first is first.
+/// Slot holders by sequence number, oldest first.
 type Holders = BTreeMap<u64, (IpAddr, Sender<()>)>;
 
 #[derive(Default)]
 struct Held {
-    /// The number that the next one gets.
+    /// The next sequence number.
     next: u64,
     by: Holders,
 }
 
-/// Free again when it is dropped.
+/// A slot. Dropping it frees it.
 pub(super) struct Place {
     of: Arc<Places>,
     number: u64,
@@ -48,13 +48,13 @@ impl Places {
         lock(&self.held).by.len()
     }
 
-    /// `None`: all are taken, and nobody has more than `from`.
+    /// Takes a slot. Returns `None` if the pool is full and no holder can be evicted for `from`.
     pub(super) fn take(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
         let from = from.to_canonical();
         let mut held = lock(&self.held);
         if held.by.len() >= self.max {
             let number = yielding(&held.by, from)?;
-            // The end of its channel tells it.
+            // Dropping the sender notifies the evicted holder.
             held.by.remove(&number);
         }
         let number = held.next;
@@ -67,7 +67,7 @@ impl Places {
 }
 
 impl Place {
-    /// Resolves when somebody else has it.
+    /// Waits until this slot is evicted.
     pub(super) async fn lost(&self) {
         // Nothing is ever sent.
         let _ = self.lost.recv().await;
@@ -80,7 +80,7 @@ impl Drop for Place {
     }
 }
 
-/// Whose place `from` gets: the oldest of who has the most.
+/// Chooses the slot to evict for `from`: the oldest one of the peer that holds the most.
 fn yielding(held: &Holders, from: IpAddr) -> Option<u64> {
     let mut counts: BTreeMap<(IpAddr, Option<IpAddr>), usize> = BTreeMap::new();
     for (addr, _) in held.values() {
@@ -100,7 +100,8 @@ fn yielding(held: &Holders, from: IpAddr) -> Option<u64> {
     (own.0 + 1 < other.0 || is_beside).then_some(*number)
 }
 
-/// What one host may have many addresses of: an IPv6 link's first 64 bits.
+/// Returns the /64 prefix of an IPv6 address, because one host can use many addresses in it. IPv4
+/// addresses are unchanged.
 fn network(addr: IpAddr) -> IpAddr {
     match addr {
         IpAddr::V4(_) => addr,
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_all_places_gives_half_of_them_up() {
+    fn a_peer_that_holds_all_slots_loses_half_to_another() {
         for (greedy, other) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
             let places = Places::new(4);
             let first = || places.take(at(greedy));
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_many_addresses_has_one_share() {
+    fn an_ipv6_prefix_counts_as_one_share() {
         let places = Places::new(4);
         let many = (1..=4).filter_map(|host| places.take(at(&format!("2001:db8::{host}"))));
         let many: Vec<Place> = many.collect();

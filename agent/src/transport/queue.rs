@@ -1,37 +1,36 @@
-//! What waits to be sent on one lane to one peer.
+//! The send queue of one lane to one peer.
 //!
-//! **Invariant:** bounded in messages and bytes, and one message that is larger
-//! than all that finds place beside: a snapshot that waits makes nothing else
-//! wait. What a full queue does is the lane's policy, as `wire` writes it down.
+//! **Invariant:** the queue is bounded in messages and bytes. In addition it holds one message that
+//! exceeds the byte limit, so that a queued snapshot does not keep other messages out. What happens
+//! when it is full depends on the lane, as documented in `wire`.
 
 use skep_control::wire::Lane;
 use std::collections::VecDeque;
 
-/// A message as it goes on a stream: length, then bytes.
+/// An encoded message, including its length prefix.
 pub(super) type Frame = Vec<u8>;
 
-/// Messages that wait: at ten heartbeats a second a peer is long given up
-/// before there are so many.
+/// Maximum queued messages. At ten heartbeats per second, a peer times out long before this.
 const MESSAGES_MAX: usize = 256;
-/// Bytes that wait, those of a larger message apart. Assignments of thousands of
-/// tasks are some hundred kilobytes.
+/// Maximum queued bytes, excluding one oversized message. Assignments for thousands of tasks take a
+/// few hundred kilobytes.
 const BYTES_MAX: usize = 1 << 20;
 
-/// What became of a message.
+/// The result of queueing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pushed {
     Queued,
-    /// It is gone: it will be repaired.
+    /// The message was dropped. The lane's protocol recovers from that.
     Dropped,
-    /// All that waited is gone with it: the peer must begin anew.
+    /// The whole queue was dropped. The peer must reconnect.
     Overflowed,
 }
 
 #[derive(Default)]
 pub(super) struct Queue {
-    /// With the version that each came with.
+    /// The messages, each with the protocol version that introduced it.
     frames: VecDeque<(u16, Frame)>,
-    /// Of all but the one that is larger.
+    /// Total size, excluding the oversized message.
     bytes: usize,
     has_larger: bool,
 }
@@ -60,8 +59,8 @@ impl Queue {
         Pushed::Queued
     }
 
-    /// The next that a peer of that version can read; what it cannot is
-    /// dropped, for who speaks an older one knows nothing of it.
+    /// Pops the next message that a peer of `version` can read. Drops messages that need a newer
+    /// version.
     pub(super) fn pop(&mut self, version: u16) -> Option<Frame> {
         while let Some((since, frame)) = self.frames.pop_front() {
             match frame.len() > BYTES_MAX {
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_is_dropped_but_on_control_all_of_it() {
+    fn a_full_queue_drops_the_new_message_and_control_drops_all() {
         for (lane, end) in [
             (Lane::Consensus, Pushed::Dropped),
             (Lane::Gossip, Pushed::Dropped),
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_cannot_read_is_not_said_to_it() {
+    fn messages_too_new_for_the_peer_are_dropped() {
         let mut queue = Queue::default();
         for (byte, since) in [(0, 1), (1, 2), (2, 2), (3, 1)] {
             queue.push(Lane::Control, vec![byte], since);
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn one_larger_message_waits_beside_the_others() {
+    fn one_oversized_message_fits_besides_the_byte_limit() {
         let mut queue = Queue::default();
         let large = || vec![0; BYTES_MAX + 1];
         assert_eq!(queue.push(Lane::Consensus, large(), 1), Pushed::Queued);

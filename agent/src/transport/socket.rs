@@ -1,15 +1,14 @@
-//! The endpoint, and the UDP socket under it.
+//! The QUIC endpoint and its UDP socket.
 //!
-//! What a former life of this node left behind is answered with a stateless
-//! reset whose token only this node's key gives: peers of an agent that was
-//! killed know so with the first packet that they send to the next one.
+//! Packets for a previous process's connections get a stateless reset, with a token derived from
+//! the node's key. Peers of a killed agent thus notice the restart with their first packet.
 //!
-//! To QUIC every address is IPv6, those of IPv4 mapped: so a connection outlives
-//! a socket of one family in whose place comes one of both. Everybody else reads
-//! addresses by [`plain`] or [`remote`].
+//! quinn sees only IPv6 addresses, with IPv4 mapped, so connections survive a rebind from a
+//! single-family to a dual-stack socket. All other code reads addresses through [`plain`] or
+//! [`remote`].
 //!
-//! Without receive offload: with it QUIC keeps three megabytes for bursts,
-//! more than a third of what an agent may have in all; without it, 47 kB.
+//! UDP receive offload (GRO) is off. With it, quinn allocates 3 MB of buffers, over a third of the
+//! agent's memory budget; without it, 47 kB.
 
 use super::limits;
 use super::timer::TimerRuntime;
@@ -33,14 +32,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// Bytes of a connection id: enough for chance to tell a thousand connections
-/// apart, and few, for each packet has them.
+/// Length of a connection ID. It is long enough for 1000 random IDs not to collide, and short
+/// because every packet carries one.
 const ID_BYTES: usize = 6;
-/// What is signed to get the secret of reset tokens; nobody ever sees the
-/// signature.
+/// The node's signature of this text is the secret for stateless reset tokens. The signature is
+/// never disclosed.
 const RESET_SECRET: &[u8] = b"skep stateless reset 1";
 
-/// An endpoint on that address; nobody gets in yet.
+/// Creates an endpoint on `listen`. It does not accept connections yet.
 pub(super) fn endpoint(listen: SocketAddr, key: &NodeKey) -> Result<Endpoint> {
     let socket = bind(listen).map_err(|e| {
         Error::internal(format!(
@@ -54,15 +53,15 @@ pub(super) fn endpoint(listen: SocketAddr, key: &NodeKey) -> Result<Endpoint> {
         .map_err(|e| Error::internal(format!("UDP {listen}: {e}")))
 }
 
-/// Has an endpoint and all its connections use another address.
+/// Moves an endpoint and all its connections to another local address.
 pub(super) fn rebind(endpoint: &Endpoint, listen: SocketAddr) -> io::Result<()> {
     endpoint.rebind_abstract(Arc::new(bind(listen)?))
 }
 
-/// Lets go of the port at once, whoever still holds a closed endpoint: the next
-/// one may want it.
+/// Frees the port immediately, even if the closed endpoint is still referenced, so that the next
+/// endpoint can bind it.
 pub(super) fn release(endpoint: &Endpoint) {
-    // The first time the old socket is kept for late packets.
+    // Rebind twice: quinn keeps the previous socket open for late packets.
     for _ in 0..2 {
         let nowhere = (Ipv4Addr::LOCALHOST, 0).into();
         if let Err(e) = rebind(endpoint, nowhere) {
@@ -71,16 +70,16 @@ pub(super) fn release(endpoint: &Endpoint) {
     }
 }
 
-/// An address as other nodes and people are told it.
+/// Converts an IPv4-mapped address to plain IPv4, for other nodes and for display.
 pub(super) fn plain(addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         IpAddr::V4(v4) => (v4, addr.port()).into(),
-        // With the interface, where it has one.
+        // Keep the scope ID, if any.
         IpAddr::V6(_) => addr,
     }
 }
 
-/// Where the other end of a connection is.
+/// Returns the peer's address, unmapped.
 pub(super) fn remote(connection: &Connection) -> SocketAddr {
     plain(connection.remote_address())
 }
@@ -92,7 +91,7 @@ fn mapped(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// All addresses, the same port.
+/// Returns the wildcard address with the same family and port.
 pub(super) fn any(addr: SocketAddr) -> SocketAddr {
     let ip: IpAddr = match addr {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -110,7 +109,7 @@ fn bind(addr: SocketAddr) -> io::Result<Small> {
     let incoming = Async::new(socket.try_clone()?)?;
     let received = UdpSocketState::new((&incoming).into())?;
     let inner = SmolRuntime.wrap_udp_socket(socket)?;
-    // The library has just turned it on.
+    // quinn has just enabled GRO.
     offload_off(&incoming)?;
     for buffer in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
         if let Err(e) = set(&incoming, libc::SOL_SOCKET, buffer, limits::SOCKET) {
@@ -126,8 +125,7 @@ fn bind(addr: SocketAddr) -> io::Result<Small> {
     })
 }
 
-/// Every address of this machine, of both families: what `0.0.0.0` means to
-/// dockerd, too.
+/// Binds to all IPv4 and IPv6 addresses, as dockerd does for `0.0.0.0`.
 fn bind_to_all(port: u16) -> io::Result<UdpSocket> {
     let flags = SocketFlags::CLOEXEC;
     match rustix::net::socket_with(AddressFamily::INET6, SocketType::DGRAM, flags, None) {
@@ -157,8 +155,7 @@ fn set(
     option: libc::c_int,
     value: libc::c_int,
 ) -> io::Result<()> {
-    // SAFETY: the descriptor is open, and the value is an int of the size
-    // that is said.
+    // SAFETY: the descriptor is open, and the value is an int of the given size.
     let done = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -174,13 +171,13 @@ fn set(
     }
 }
 
-/// Connection ids of chance: any may be a former life's.
+/// Generates purely random connection IDs, so that any ID may belong to a previous process.
 struct Ids;
 
 impl ConnectionIdGenerator for Ids {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = [0; ID_BYTES];
-        // Without chance ids collide, and the library asks for another.
+        // If `getrandom` fails, IDs collide and quinn requests another.
         let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
         ConnectionId::new(&bytes)
     }
@@ -194,21 +191,20 @@ impl ConnectionIdGenerator for Ids {
     }
 }
 
-/// A socket that takes packets one by one, and is taken to have room until it
-/// says that it has none: to be asked before each packet, as QUIC does, costs
-/// a round through the reactor.
+/// A UDP socket without receive offload that is assumed writable until a send would block. quinn
+/// polls before every packet, which would otherwise cost a round trip through the reactor.
 #[derive(Debug)]
 struct Small {
     inner: Arc<dyn AsyncUdpSocket>,
-    /// It takes no address of IPv6, mapped or not.
+    /// The socket is IPv4-only and rejects IPv6 addresses, even mapped ones.
     is_v4: bool,
     is_full: AtomicBool,
-    /// The same socket once more, to read from.
+    /// A duplicate of the socket, used for reading.
     incoming: Async<UdpSocket>,
     received: UdpSocketState,
 }
 
-/// Waits for room in a socket that had none.
+/// Waits for writability only after a send would have blocked.
 #[derive(Debug)]
 struct Room {
     of: Arc<Small>,
@@ -254,9 +250,8 @@ impl AsyncUdpSocket for Small {
         buffers: &mut [IoSliceMut<'_>],
         about: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        // It is read before it is waited for. While another thread waits for
-        // the world, the reactor takes what has come since for old news, and
-        // who only asks whether there is something is woken again and again.
+        // Read before polling. While another thread runs the reactor, it treats new readiness as
+        // stale, so polling first would wake this task repeatedly.
         loop {
             let socket = (&self.incoming).into();
             if let Ok(count) = self.received.recv(socket, buffers, about) {
@@ -288,7 +283,7 @@ mod tests {
     use std::task::Waker;
 
     #[test]
-    fn what_has_come_is_read_without_waiting_for_it() {
+    fn a_queued_packet_is_read_on_the_first_poll() {
         let here = (Ipv4Addr::LOCALHOST, 0).into();
         let (socket, sender) = (bind(here).unwrap(), UdpSocket::bind(here).unwrap());
         let to = plain(socket.local_addr().unwrap());

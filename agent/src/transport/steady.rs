@@ -1,10 +1,8 @@
-//! No second congestion control for what has its own.
+//! A fixed congestion window for overlay traffic, which has its own congestion control.
 //!
-//! A frame is most often a part of a TCP connection between containers, which
-//! slows down when frames are lost, as on any wire and in any tunnel. Were its
-//! datagrams slowed down as well, the two would take turns at finding the path
-//! too slow. What is under way is bounded none the less, so that a peer that
-//! has gone silent is not talked to for ever.
+//! Most frames belong to TCP connections between containers, and those slow down on loss. A second
+//! controller below them would interfere with theirs. The bytes in flight are still bounded, so
+//! that sending to a dead peer stops.
 
 use super::limits;
 use quinn::congestion::{Controller, ControllerFactory};
@@ -12,7 +10,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Always the same number of bytes may be under way.
+/// A congestion controller with a fixed window.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Steady;
 

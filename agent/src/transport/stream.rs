@@ -1,4 +1,4 @@
-//! A stream both ways, as HTTP wants it.
+//! A bidirectional QUIC stream with `AsyncRead` and `AsyncWrite`, for HTTP.
 
 use super::frame::meaning;
 use super::link::Link;
@@ -10,15 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
-/// Bytes to and from another node. Closing ends the own half; dropping it
-/// without closing does, too.
+/// A byte stream to another node. Closing or dropping it finishes the send half.
 pub(crate) struct Stream {
     send: SendStream,
     receive: RecvStream,
     _held: Held,
 }
 
-/// Keeps a connection that was replaced until its last stream is done.
+/// Guard that keeps a replaced connection open while a stream uses it.
 pub(super) struct Held(Arc<Link>);
 
 impl Held {
@@ -73,12 +72,12 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // QUIC sends what it has.
+        // QUIC sends buffered data without a flush.
         Poll::Ready(Ok(()))
     }
 
     fn poll_close(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Closed already is closed.
+        // Closing twice is not an error.
         let _ = self.send.finish();
         Poll::Ready(Ok(()))
     }

@@ -1,4 +1,5 @@
-//! Another authority, and those that slept through its begin.
+//! Tests of CA rotation with cross-signed certificates, including nodes that were offline when it
+//! began.
 
 use super::joins::{admit, ask};
 use super::lasting::trust;
@@ -9,8 +10,8 @@ fn cross(old: &Authority, new: &Authority) -> String {
     old.cross(new, NOW).expect("signs")
 }
 
-/// A manager with a certificate of the first, that shows these and believes
-/// all.
+/// Starts a manager that has a certificate from the first CA, presents `crosses` and trusts all the
+/// CAs.
 fn awake(all: &[&Authority], crosses: &[String]) -> Node {
     let key = key();
     let mut member = membership(all[0], &key, NodeRole::Manager, NOW);
@@ -19,8 +20,7 @@ fn awake(all: &[&Authority], crosses: &[String]) -> Node {
     start(&key, || NOW, Some(&member))
 }
 
-/// Whether one that knows the old authority only gets through, and is got
-/// through to.
+/// Returns true if nodes that trust only `old` can connect to `awake` and be reached by it.
 async fn is_believed(old: &Authority, awake: &Node) -> bool {
     let [late, other] = [(); 2].map(|()| Node::new(old, NodeRole::Worker));
     let to = within(late.transport.open(&awake.contact(), Kind::Api)).await;
@@ -30,19 +30,19 @@ async fn is_believed(old: &Authority, awake: &Node) -> bool {
 }
 
 #[test]
-fn who_knows_the_old_authority_only_believes_the_new_one_by_it() {
+fn a_node_with_the_old_ca_trusts_the_new_ca_by_cross_signature() {
     smol::future::block_on(async {
         let (old, new) = (authority(), authority());
         let both = [&new, &old];
         let crosses = [cross(&old, &new)];
         assert!(!is_believed(&old, &awake(&both, &[])).await);
         assert!(is_believed(&old, &awake(&both, &crosses)).await);
-        // Of somebody else's authority it says nothing.
+        // A cross-signature helps only nodes that trust the CA that made it.
         let strange = authority();
         assert!(!is_believed(&old, &awake(&both, &[cross(&strange, &new)])).await);
         assert!(!is_believed(&strange, &awake(&both, &crosses)).await);
 
-        // One that was shown before it came to be is not made anew.
+        // A cross-signature added later takes effect without a new node certificate.
         let awake = awake(&both, &[]);
         let mut told = trust(&both, &[]);
         told.ca_crosses_pem = crosses.to_vec();
@@ -52,14 +52,14 @@ fn who_knows_the_old_authority_only_believes_the_new_one_by_it() {
 }
 
 #[test]
-fn an_authority_that_one_outside_signed_speaks_for_itself_only() {
+fn an_externally_signed_ca_does_not_make_its_issuer_trusted() {
     smol::future::block_on(async {
         let (outside, own) = (authority(), authority());
         let signed = cross(&outside, &own);
         let signed = Authority::load(&signed, own.key_pem()).expect("loads");
         let [one, two] = [NodeRole::Manager, NodeRole::Worker].map(|role| Node::new(&signed, role));
         meet(&one, &two).await;
-        // What else the one outside signs is of no account.
+        // Other certificates from the external CA are not trusted.
         let strange = Node::new(&outside, NodeRole::Manager);
         let opened = within(one.transport.open(&strange.contact(), Kind::Api)).await;
         assert!(opened.is_err());
@@ -73,7 +73,7 @@ fn an_authority_that_one_outside_signed_speaks_for_itself_only() {
 }
 
 #[test]
-fn a_rotation_that_overtakes_another_is_believed_over_both() {
+fn overlapping_rotations_are_trusted_through_chained_cross_signatures() {
     smol::future::block_on(async {
         let all = [authority(), authority(), authority(), authority()];
         let [d, c, b, a] = &all;
@@ -86,7 +86,7 @@ fn a_rotation_that_overtakes_another_is_believed_over_both() {
 }
 
 #[test]
-fn a_chain_that_is_long_or_has_a_middle_that_is_no_authority_is_refused() {
+fn a_long_chain_or_a_non_ca_intermediate_is_rejected() {
     smol::future::block_on(async {
         let (old, new) = (authority(), authority());
         let both = [&new, &old];
@@ -116,16 +116,16 @@ fn a_chain_that_is_long_or_has_a_middle_that_is_no_authority_is_refused() {
 }
 
 #[test]
-fn a_link_that_was_made_over_both_stays_when_trust_changes() {
+fn a_cross_signed_link_stays_open_while_either_ca_is_trusted() {
     smol::future::block_on(async {
         let (old, new) = (authority(), authority());
         let awake = awake(&[&new, &old], &[cross(&old, &new)]);
         let late = Node::new(&old, NodeRole::Worker);
         meet(&late, &awake).await;
-        // Held on to: who closes it takes it out of its place soon after.
+        // Keep a reference: a closed link is soon removed from its slot.
         let link = late.link_to(&awake).expect("a link");
         let is_up = || link.connection.close_reason().is_none();
-        // Looked at again, by the old authority only.
+        // Each change verifies the link again, first against the old CA only.
         let other = Node::new(&old, NodeRole::Worker);
         for told in [
             trust(&[&old], &[&other]),
@@ -146,17 +146,17 @@ fn a_link_that_was_made_over_both_stays_when_trust_changes() {
 }
 
 #[test]
-fn a_member_asks_over_both_and_a_token_pins_one() {
+fn renewal_accepts_a_cross_signed_ca_but_a_join_token_does_not() {
     smol::future::block_on(async {
         let (old, new) = (authority(), authority());
         let awake = awake(&[&new, &old], &[cross(&old, &new)]);
         let _admitting = admit(&awake, &new, NodeRole::Worker);
         let pinned = [old.digest()];
-        // Its certificate may have run out, too.
+        // A member renews this way, because its certificate may have expired.
         let late = Node::new(&old, NodeRole::Worker);
         let asked = late.transport.join(awake.addr(), &pinned, ask(&late));
         assert!(within(asked).await.is_ok());
-        // A token of the old authority is void since the new one began.
+        // A token for the old CA is invalid once the rotation has begun.
         let joiner = start(&key(), || NOW, None);
         let asked = joiner.transport.join(awake.addr(), &pinned, ask(&joiner));
         let error = within(asked).await.expect_err("refused");

@@ -1,4 +1,4 @@
-//! Frames of containers, in datagrams of connections of their own.
+//! Tests of overlay frames tunnelled in QUIC datagrams.
 
 use super::*;
 
@@ -10,17 +10,17 @@ async fn landed(node: &Node) -> (NodeId, u32, Vec<u8>) {
     within(node.frames.recv()).await.expect("a frame")
 }
 
-/// How many connections for frames there are with a node.
+/// Returns the number of frame connections from `node` to `other`.
 fn open(node: &Node, other: &Node) -> usize {
     node.transport.0.frames.count(&other.node)
 }
 
 #[test]
-fn frames_of_any_size_come_whole_and_under_their_senders_name() {
+fn frames_of_any_size_arrive_intact_with_their_senders_id() {
     smol::future::block_on(async {
         let (_authority, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
         for length in [1, 60, 1412, 1464, 9014] {
-            // Kept while a connection is made.
+            // These are queued while the connection is made.
             one.transport.carry(&two.contact(), 4097, &frame(length));
         }
         let mut lengths = Vec::new();
@@ -32,7 +32,7 @@ fn frames_of_any_size_come_whole_and_under_their_senders_name() {
         }
         lengths.sort_unstable();
         assert_eq!(lengths, [1, 60, 1412, 1464, 9014]);
-        // Back on the same connection.
+        // The reply uses the same connection.
         two.transport.carry(&one.contact(), 5, &frame(7));
         assert_eq!(landed(&one).await, (two.node.clone(), 5, frame(7)));
         assert_eq!((open(&one, &two), open(&two, &one)), (1, 1));
@@ -40,9 +40,9 @@ fn frames_of_any_size_come_whole_and_under_their_senders_name() {
 }
 
 #[test]
-fn who_cannot_be_dialed_is_asked_to_dial() {
+fn an_unreachable_node_is_asked_to_dial_back() {
     smol::future::block_on(async {
-        // The first dialed the second, which finds nobody where it looks.
+        // `one` dialed `two`, and `two` has an unreachable address for `one`.
         let (_authority, one, two) = joined([NodeRole::Worker, NodeRole::Manager]).await;
         let nowhere = Contact {
             node: one.node.clone(),
@@ -55,7 +55,7 @@ fn who_cannot_be_dialed_is_asked_to_dial() {
 }
 
 #[test]
-fn who_is_somewhere_else_is_brought_frames_there() {
+fn frames_follow_a_node_to_its_new_address() {
     smol::future::block_on(async {
         let (_authority, roams, stays) = joined([NodeRole::Worker, NodeRole::Manager]).await;
         stays.transport.carry(&roams.contact(), 1, &frame(10));
@@ -70,7 +70,7 @@ fn who_is_somewhere_else_is_brought_frames_there() {
 }
 
 #[test]
-fn who_is_removed_brings_nothing_more() {
+fn frames_from_a_removed_node_are_not_delivered() {
     smol::future::block_on(async {
         let (_authority, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
         one.transport.carry(&two.contact(), 1, &frame(10));
@@ -89,11 +89,11 @@ fn who_is_removed_brings_nothing_more() {
 }
 
 #[test]
-fn a_stranger_gets_no_connection_for_frames() {
+fn a_node_of_another_cluster_gets_no_frame_connection() {
     smol::future::block_on(async {
         let (authority, node) = (authority(), key());
         let member = Node::new(&authority, NodeRole::Manager);
-        // Of another cluster, with an authority of its own.
+        // A node of another cluster, with its own CA.
         let other = self::authority();
         let stranger = Node::with(&other, NodeRole::Manager, &node);
         let shared = &stranger.transport.0;

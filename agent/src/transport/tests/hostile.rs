@@ -1,11 +1,12 @@
-//! Peers that break the rules, with a certificate or without.
+//! Tests with peers that violate the protocol, with or without a certificate.
 
 use super::*;
 use frame::Fault;
 use quinn::VarInt;
 use std::net::UdpSocket;
 
-/// What a connection is closed for after these bytes on a one-way stream.
+/// Sends `bytes` on a unidirectional stream and returns the reason for which the connection is
+/// closed.
 async fn closed_for(role: NodeRole, bytes: &[u8], end: bool) -> String {
     let authority = authority();
     let honest = Node::new(&authority, NodeRole::Manager);
@@ -35,7 +36,7 @@ fn then(kind: Kind, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_worker_says_only_what_workers_say() {
+fn messages_not_allowed_for_the_role_or_lane_close_the_connection() {
     smol::future::block_on(async {
         let lane = Kind::Messages(Lane::Consensus);
         let why = closed_for(NodeRole::Worker, &hello(lane), false).await;
@@ -51,7 +52,7 @@ fn a_worker_says_only_what_workers_say() {
 }
 
 #[test]
-fn frames_that_cannot_be_end_the_connection() {
+fn malformed_frames_close_the_connection() {
     smol::future::block_on(async {
         let control = Kind::Messages(Lane::Control);
         let why = closed_for(NodeRole::Manager, &then(control, &[255; 4]), false).await;
@@ -72,7 +73,7 @@ fn frames_that_cannot_be_end_the_connection() {
 }
 
 #[test]
-fn what_only_a_newer_program_understands_is_passed_over() {
+fn unknown_message_kinds_are_skipped() {
     smol::future::block_on(async {
         let authority = authority();
         let old = Node::new(&authority, NodeRole::Manager);
@@ -90,7 +91,7 @@ fn what_only_a_newer_program_understands_is_passed_over() {
 }
 
 #[test]
-fn a_newer_program_is_told_both_versions_and_stays_connected() {
+fn an_unknown_version_or_stream_kind_aborts_only_the_stream() {
     smol::future::block_on(async {
         let authority = authority();
         let old = Node::new(&authority, NodeRole::Manager);
@@ -126,18 +127,18 @@ fn a_newer_program_is_told_both_versions_and_stays_connected() {
 }
 
 #[test]
-fn floods_end_where_the_limits_are() {
+fn floods_are_bounded_by_the_stream_limits() {
     smol::future::block_on(async {
         let authority = authority();
         let honest = Node::new(&authority, NodeRole::Manager);
         let hostile = Node::new(&authority, NodeRole::Worker);
-        // Garbage from nobody.
+        // Garbage packets from an unauthenticated sender.
         let noise = UdpSocket::bind("127.0.0.1:0").expect("binds");
         for n in 0..500_u16 {
             let bytes = vec![n.to_le_bytes()[0]; usize::from(n) * 2];
             noise.send_to(&bytes, honest.addr()).expect("sends");
         }
-        // Streams that say nothing.
+        // Streams that never complete their first frame.
         let connection = hostile.raw(&honest).await;
         let mut streams = Vec::new();
         let opening = async {
@@ -163,7 +164,7 @@ fn floods_end_where_the_limits_are() {
         })
         .await;
         assert_eq!(talks.len(), limits::STREAMS_BOTH_WAYS as usize);
-        // And it is still there for others.
+        // The node still serves other peers.
         let other = Node::new(&authority, NodeRole::Worker);
         other.transport.send(&honest.contact(), &report(5));
         assert_eq!(number(&honest.received().await.1), 5);
@@ -172,7 +173,7 @@ fn floods_end_where_the_limits_are() {
 }
 
 #[test]
-fn trust_that_ends_during_a_handshake_ends_the_connection() {
+fn a_ca_distrusted_during_the_handshake_closes_the_connection() {
     smol::future::block_on(async {
         let (old, new) = (authority(), authority());
         let one = Node::new(&old, NodeRole::Manager);
@@ -197,7 +198,7 @@ fn trust_that_ends_during_a_handshake_ends_the_connection() {
 }
 
 #[test]
-fn another_cluster_and_another_node_are_refused() {
+fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
     smol::future::block_on(async {
         let (ours, theirs) = (authority(), authority());
         let one = Node::new(&ours, NodeRole::Manager);
@@ -207,14 +208,14 @@ fn another_cluster_and_another_node_are_refused() {
                 .await
                 .is_err()
         );
-        // Somebody else answers where a node is looked for.
+        // A different node responds at the dialed address.
         let other = Node::new(&ours, NodeRole::Worker);
         let moved = Contact {
             node: node_id(key().public()),
             addr: other.addr(),
         };
         assert!(within(one.transport.open(&moved, Kind::Api)).await.is_err());
-        // The same authority, another cluster.
+        // The same CA, but another cluster ID.
         let key = key();
         let request = key.request().expect("a request");
         let issued = ours.issue(&request, NodeRole::Manager, &"c2".into(), NOW, LIFE);

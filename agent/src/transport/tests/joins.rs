@@ -1,4 +1,4 @@
-//! Becoming a member, and time.
+//! Tests of joining, certificate renewal and wrong clocks.
 
 use super::*;
 use skep_control::model::Availability;
@@ -13,7 +13,7 @@ pub(super) fn ask(node: &Node) -> JoinAsk {
     }
 }
 
-/// Signs whatever is asked for.
+/// Spawns a task that approves every join request.
 pub(super) fn admit(node: &Node, by: &Authority, role: NodeRole) -> smol::Task<()> {
     let events = node.events.clone();
     let clock = node.clock.clone();
@@ -46,7 +46,7 @@ fn admitted(answer: JoinAnswer) -> Membership {
 }
 
 #[test]
-fn who_joins_believes_the_pinned_authority_only() {
+fn a_joining_node_trusts_only_the_pinned_ca() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -71,14 +71,14 @@ fn who_joins_believes_the_pinned_authority_only() {
         let opened = within(joiner.transport.open(&manager.contact(), Kind::Api)).await;
         assert!(opened.is_ok());
 
-        // A worker cannot let anybody in.
+        // A worker cannot admit nodes.
         let asked = joiner.transport.join(joiner.addr(), &right, ask(&joiner));
         assert!(within(asked).await.is_err());
     });
 }
 
 #[test]
-fn a_stranger_may_ask_to_join_and_nothing_else() {
+fn a_peer_without_a_certificate_may_only_join() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -99,7 +99,7 @@ fn a_stranger_may_ask_to_join_and_nothing_else() {
 }
 
 #[test]
-fn a_question_nobody_answers_is_answered() {
+fn a_dropped_join_request_gets_a_temporary_refusal() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -119,7 +119,7 @@ fn a_question_nobody_answers_is_answered() {
             }
         ));
         dropping.await;
-        // To a node without a cluster nobody gets through at all.
+        // A node that is in no cluster accepts no connections.
         let loner = start(&key(), || NOW, None);
         let asked = joiner.transport.join(loner.addr(), &digests, ask(&joiner));
         assert!(within(asked).await.is_err());
@@ -127,7 +127,7 @@ fn a_question_nobody_answers_is_answered() {
 }
 
 #[test]
-fn who_ran_out_is_refused_and_renews_with_its_key() {
+fn an_expired_certificate_is_rejected_but_can_be_renewed() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -149,7 +149,7 @@ fn who_ran_out_is_refused_and_renews_with_its_key() {
 }
 
 #[test]
-fn a_clock_in_1970_is_set_by_what_others_were_signed() {
+fn a_clock_at_1970_is_advanced_by_peer_certificates() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -162,7 +162,7 @@ fn a_clock_in_1970_is_set_by_what_others_were_signed() {
         assert_eq!(board.clock.now(), NOW);
         board.transport.present(Some(&member)).expect("presents");
 
-        // So is that of a member, by whoever connects.
+        // A member's clock is also advanced by the certificate of a connecting peer.
         let key = key();
         let asleep = membership(&authority, &key, NodeRole::Worker, NOW - 24 * 3600);
         let asleep = start(&key, || 0, Some(&asleep));

@@ -1,14 +1,14 @@
-//! Which streams messages go on, as the other end of a bare connection sees it.
+//! Tests of which streams carry each lane, observed from a raw connection.
 
 use super::*;
 use frame::StreamCode;
 use quinn::{Connection, RecvStream};
 
-/// A digest of gossip's, and news.
+/// A gossip digest and a gossip update.
 const DIGEST: [u8; 2] = [3, 7];
 const NEWS: [u8; 2] = [0, 0];
 
-/// A manager, and a connection of a worker's on which nothing happens by itself.
+/// Returns a manager, a worker, and a raw connection from the worker that no transport drives.
 async fn bare() -> (Node, Node, Connection) {
     let authority = authority();
     let manager = Node::new(&authority, NodeRole::Manager);
@@ -28,7 +28,7 @@ async fn next(stream: &mut RecvStream) -> Message {
     Message::read(&bytes.expect("reads").expect("a frame")).expect("a message")
 }
 
-/// Something of each lane that goes both ways: a manager's, and a worker's.
+/// Returns each bidirectional lane with a sample manager message and worker message.
 fn exchanges() -> [(Lane, Message, Message); 2] {
     let digest = || Message::Gossip(DIGEST.into());
     [
@@ -38,7 +38,7 @@ fn exchanges() -> [(Lane, Message, Message); 2] {
 }
 
 #[test]
-fn reports_and_digests_are_answered_on_the_stream_that_they_came_on() {
+fn reports_and_digests_are_answered_on_the_same_stream() {
     smol::future::block_on(async {
         let (manager, worker, connection) = bare().await;
         for (lane, answer, said) in exchanges() {
@@ -58,7 +58,7 @@ fn reports_and_digests_are_answered_on_the_stream_that_they_came_on() {
 }
 
 #[test]
-fn who_speaks_first_opens_a_stream_both_ways_and_hears_the_answer() {
+fn the_first_sender_opens_a_bidirectional_stream_and_reads_replies() {
     smol::future::block_on(async {
         let (manager, worker, connection) = bare().await;
         connection.set_max_concurrent_bi_streams(limits::EXCHANGES.into());
@@ -79,7 +79,7 @@ fn who_speaks_first_opens_a_stream_both_ways_and_hears_the_answer() {
 }
 
 #[test]
-fn news_and_consensus_go_one_way() {
+fn gossip_updates_and_consensus_use_unidirectional_streams() {
     smol::future::block_on(async {
         let (manager, worker, connection) = bare().await;
         for (lane, said) in [
@@ -102,7 +102,7 @@ fn news_and_consensus_go_one_way() {
 }
 
 #[test]
-fn an_older_program_is_told_everything_one_way() {
+fn lanes_fall_back_to_unidirectional_streams_for_an_older_peer() {
     smol::future::block_on(async {
         let (manager, worker, connection) = bare().await;
         for ((_, said, _), known) in exchanges().into_iter().zip([Lane::Control, Lane::Gossip]) {
@@ -119,7 +119,7 @@ fn an_older_program_is_told_everything_one_way() {
 }
 
 #[test]
-fn terminals_that_take_every_stream_hold_up_no_assignment() {
+fn assignments_are_sent_when_terminals_use_all_bidirectional_streams() {
     smol::future::block_on(async {
         let (manager, worker, connection) = bare().await;
         let link = manager.link_to(&worker).expect("a link");
