@@ -1,11 +1,12 @@
-//! Published ports for clients whom no rule of the packet filter leads to a
-//! container: UDP broadcasts, clients over IPv6 to a container without it, and the node's own
-//! at `::1`, from where the kernel leads nowhere else. This process carries what
-//! they say, as dockerd's proxy does, and the container sees the node's address.
+//! A userspace proxy for published ports, for traffic that no DNAT rule can forward: UDP
+//! broadcasts, IPv6 clients of a container without IPv6, and local clients at `::1`, which the
+//! kernel cannot route elsewhere. As with dockerd's proxy, the container sees the node's address as
+//! the source.
 //!
-//! Owns the port's socket and everything that goes through it. Invariant: the
-//! packet filter has its turn first, so that only those clients come here. It
-//! ends with its port, and with the agent.
+//! The proxy owns the port's socket and all proxied flows. They end when the port is released or
+//! the agent exits.
+//!
+//! Invariant: the packet filter runs first, so only that traffic reaches the proxy.
 
 use super::nft::Protocol;
 use rustix::net::{Shutdown, sockopt};
@@ -20,37 +21,36 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Connections through one port at once: each takes 16 KiB while it speaks. More
-/// wait in the kernel.
+/// The limit on concurrent connections per port. Each uses 16 KiB while active. Further connections
+/// wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
-/// Connections that wait to be taken in.
 const BACKLOG: i32 = 128;
-/// A container on this network answers within this, or not at all.
+/// The timeout for connecting to a container.
 const CONNECTING: Duration = Duration::from_secs(5);
-/// Containers that are tried for one connection: some may have just ended.
+/// The number of backends tried per connection, since some may have just exited.
 const TRIES_MAX: usize = 3;
-/// A silent container is asked for a sign of life after so long, so often, and
-/// given up after as many: half a minute in all.
+/// The TCP keepalive idle time, probe interval and probe count. A dead peer is detected after 30
+/// seconds in total.
 const ALIVE_AFTER: Duration = Duration::from_secs(15);
 const ALIVE_EVERY: Duration = Duration::from_secs(5);
 const ALIVE_ASKED: u32 = 3;
-/// When the process has no room for one more file.
+/// The pause after a socket error, such as running out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Clients of UDP at once through one port; what others send is dropped.
+/// The limit on concurrent UDP clients per port. Datagrams from further clients are dropped.
 const TALKS_MAX: usize = 256;
-/// Without a word for so long, a client of UDP is forgotten: dockerd's.
+/// The idle timeout of a UDP flow, as in dockerd.
 const TALK_SILENCE: Duration = Duration::from_secs(90);
 /// The largest datagram, bytes.
 const DATAGRAM_MAX: usize = 65_535;
 
 type Target = (IpAddr, u16);
 
-/// A port that is held, and answered.
+/// The proxy for one bound port.
 pub(super) struct Relay {
     socket: Arc<Socket>,
     targets: Arc<Targets>,
-    /// All that goes through it ends when this is dropped.
+    /// Dropping this ends all proxied flows.
     _life: Sender<()>,
 }
 
@@ -59,12 +59,12 @@ enum Socket {
     Udp(Async<UdpSocket>),
 }
 
-/// Where clients are led, by turns.
+/// The backends and the round-robin counter.
 #[derive(Default)]
 struct Targets(Mutex<(Vec<Target>, usize)>);
 
 impl Relay {
-    /// Takes over a socket that is bound, of TCP or UDP.
+    /// Starts proxying on a bound TCP or UDP socket.
     pub(super) fn start(protocol: Protocol, socket: OwnedFd) -> io::Result<Self> {
         let socket = if protocol == Protocol::Udp {
             Socket::Udp(Async::new(UdpSocket::from(socket))?)
@@ -83,7 +83,7 @@ impl Relay {
         })
     }
 
-    /// New clients are led there from now on.
+    /// Sets the backends for new clients.
     pub(super) fn lead_to(&self, targets: &[Target]) {
         let mut known = self.targets.lock();
         if known.0 != targets {
@@ -94,7 +94,7 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Whoever serves it lets go of it a moment later: the port is free now.
+        // The serving task closes the socket slightly later, so make the port reusable now.
         let freed = match &*self.socket {
             Socket::Tcp(listener) => rustix::net::shutdown(listener, Shutdown::Both),
             Socket::Udp(socket) => sockopt::set_socket_reuseaddr(socket, true),
@@ -120,7 +120,7 @@ impl Targets {
 }
 
 async fn ended(end: Receiver<()>) {
-    // Nothing is ever sent: the end of the channel is the message.
+    // Nothing is ever sent. Closing the channel is the signal.
     let _ = end.recv().await;
 }
 
@@ -153,7 +153,7 @@ async fn accept(listener: &Async<TcpListener>, targets: &Arc<Targets>, end: &Rec
     }
 }
 
-/// Both ways, until both ends have said all.
+/// Proxies a TCP connection in both directions until both reach EOF.
 async fn carry(client: &Async<TcpStream>, targets: &Targets) -> io::Result<()> {
     let container = reach(targets).await?;
     for stream in [client, &container] {
@@ -190,7 +190,7 @@ async fn reach(targets: &Targets) -> io::Result<Async<TcpStream>> {
     Err(why)
 }
 
-/// A client of UDP, and the socket by which a container knows it.
+/// A proxied UDP flow: its socket to the container and the time of its last activity.
 struct Talk {
     container: Async<UdpSocket>,
     spoke: Mutex<Instant>,
@@ -212,7 +212,7 @@ async fn hear(socket: &Arc<Socket>, targets: &Targets, end: &Receiver<()>) {
             Timer::after(PAUSE).await;
             continue;
         };
-        // Who answers holds the other one.
+        // Drop flows whose reply task, which holds the other reference, has ended.
         talks.retain(|_, talk| Arc::strong_count(talk) > 1);
         let talk = match talks.get(&client) {
             Some(talk) => talk.clone(),
@@ -232,7 +232,7 @@ async fn hear(socket: &Arc<Socket>, targets: &Targets, end: &Receiver<()>) {
     }
 }
 
-/// What has come; there is no room for it while nothing comes.
+/// Receives one datagram. Allocates the buffer per call, so an idle socket holds none.
 fn take(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
     let mut datagram = vec![0; DATAGRAM_MAX];
     let (length, from) = socket.recv_from(&mut datagram)?;
@@ -254,7 +254,7 @@ fn begin(targets: &Targets) -> io::Result<Arc<Talk>> {
     }))
 }
 
-/// Leads a container's answers back, until both were silent for long.
+/// Forwards a container's replies to the client until the flow's idle timeout.
 async fn answer(socket: Arc<Socket>, talk: Arc<Talk>, client: SocketAddr) {
     let Socket::Udp(port) = &*socket else {
         return;
@@ -275,7 +275,7 @@ async fn answer(socket: Arc<Socket>, talk: Arc<Talk>, client: SocketAddr) {
                 *talk.spoke() = Instant::now();
                 let _ = port.send_to(&datagram, client).await;
             }
-            // The port is closed there: another container may have it next time.
+            // The container's port is closed. The next datagram may go to another backend.
             Some(Err(_)) => return,
         }
     }
@@ -292,7 +292,7 @@ mod tests {
     const HERE: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
     const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
 
-    /// A port of this machine at `::1` that leads to one at 127.0.0.1.
+    /// Publishes a port at `::1` that is proxied to `target` at 127.0.0.1.
     fn published(ports: &mut Ports, protocol: Protocol, target: SocketAddr) -> SocketAddr {
         let port = ports.take("a", protocol, &[HERE], None).unwrap();
         let published = Published {
@@ -305,7 +305,7 @@ mod tests {
         (HERE, port).into()
     }
 
-    /// It is another's at once, though somebody still speaks through it.
+    /// Asserts that a released port can be reallocated immediately, even with open flows.
     fn is_free_after(mut ports: Ports, protocol: Protocol, port: u16) {
         ports.release("a", |_, _, _| false);
         let taken = ports.take("b", protocol, &[HERE], Some(port..=port));
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_carried_until_both_ends_have_said_all() {
+    fn tcp_is_proxied_until_both_directions_close() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let mut ports = Ports::default();
         let port = published(&mut ports, Protocol::Tcp, server.local_addr().unwrap());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_answered_to_who_sent_them() {
+    fn udp_replies_reach_the_original_client() {
         let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let mut ports = Ports::default();
         let port = published(&mut ports, Protocol::Udp, server.local_addr().unwrap());

@@ -5,7 +5,7 @@ use super::files::Resolvers;
 use super::{Attach, Network, Sandbox};
 
 impl Network {
-    /// Returns the contents of the node's files from which it is derived.
+    /// Returns the contents of the host files from which `resolv.conf` is derived.
     pub(crate) fn resolver_files() -> Vec<String> {
         let files = HostFiles::default();
         vec![
@@ -14,7 +14,7 @@ impl Network {
         ]
     }
 
-    /// Returns a running container's new `resolv.conf`, if that is to change.
+    /// Regenerates a running container's `resolv.conf`. Returns the text if it changed.
     pub(crate) async fn renew_resolvers(&self, container: &str) -> Option<String> {
         let container = container.to_owned();
         self.act(move |core| core.renew_resolvers(&container)).await
@@ -24,7 +24,7 @@ impl Network {
 impl Core {
     fn renew_resolvers(&mut self, container: &str) -> Option<String> {
         let mut owner = self.containers.get(container)?;
-        // A chain of `container:` modes is no longer than there are containers.
+        // A chain of `container:` modes cannot be longer than the number of containers.
         for _ in 0..self.containers.len() {
             match owner.wish.mode.strip_prefix("container:") {
                 Some(other) => owner = self.containers.get(other)?,

@@ -1,15 +1,12 @@
-//! How a task answers clients that a node led to it. Pure.
+//! Return path for ingress traffic. No I/O.
 //!
-//! A node rewrites only the destination of what a client sends, so that a task
-//! sees the client's own address; the answer must then go back through that
-//! very node, which alone knows what it had rewritten. In the task's namespace
-//! a flow carries the mark of the node that led it in, told from the sender's
-//! MAC address, and a packet of a marked flow is routed by that node.
+//! The ingress node applies DNAT without SNAT, so the task sees the client's address. Replies must
+//! pass through the same node, which holds the conntrack entry. In the task's namespace, each flow
+//! is marked by the ingress node's MAC address, and a policy route sends packets of marked flows
+//! back to that node.
 //!
-//! Invariant: a mark is made of the node's address and of nothing else, so
-//! that it stays the same whatever comes, goes or restarts, and no rule of the
-//! packet filter changes with the nodes. It does not know how routes are
-//! written to the kernel.
+//! Invariant: a mark depends only on the node's address. It therefore survives restarts, and no
+//! nftables rule changes when nodes join or leave.
 
 use super::nft::{ChainType, Expression, Family, Hook, Prefix, Protocol, Rule, Ruleset};
 use super::rules::{PRIORITY_DESTINATION_NAT, base, single};
@@ -20,39 +17,38 @@ use skep_control::routes::{NodePlace, mac_on};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The kernel's own priority, in nft's words: mangle. Flows are known by then,
-/// and nothing is rewritten yet.
+/// nft's `mangle` priority, which runs after conntrack and before NAT.
 const PRIORITY_MANGLE: i32 = -150;
 
-/// Tables of routes below are the kernel's own.
+/// Routing table numbers below this are left to the kernel.
 const TABLES_OF_THE_KERNEL: u32 = 256;
 
-/// Flows with the mark return by the gateway, a node's address. The mark also
-/// numbers the table with the one route of that family.
+/// A return route: flows with `mark` are routed through `gateway`, an ingress node's address. The
+/// mark is also the number of the routing table, which holds one route per IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Way {
     pub(super) mark: u32,
     pub(super) gateway: IpAddr,
 }
 
-/// A way that the kernel has: its rule, its route, or both.
+/// Identifies a return route's policy rule and routing table in the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) is_v4: bool,
     pub(super) mark: u32,
 }
 
-/// What the kernel has of ours.
+/// The return rules and routes of skep that exist in the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FoundWays {
     pub(super) rules: BTreeSet<Key>,
-    /// The gateway, and the index of the link behind which it is.
+    /// Each route's gateway and outgoing link index.
     pub(super) routes: BTreeMap<Key, (IpAddr, u32)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// In place of the table's former one.
+    /// Replaces the table's route.
     SetRoute(Way),
     RemoveRoute(Key),
     AddRule(Key),
@@ -68,14 +64,14 @@ impl Way {
     }
 }
 
-/// The ways back through each node that leads clients in over `network`.
+/// Returns the return routes through every node on the ingress network `network`.
 pub(super) fn ways(nodes: &[NodePlace], network: &NetworkId) -> BTreeSet<Way> {
     let mut ways = BTreeSet::new();
     for node in nodes {
         let Some([_, _, tail @ ..]) = mac_on(&node.addresses, network) else {
             continue;
         };
-        // A mark is in the machine's order, as the kernel reads a register.
+        // The mark is in native byte order, which is how the kernel reads the register.
         let mark = u32::from_ne_bytes(tail);
         if mark >= TABLES_OF_THE_KERNEL {
             let here = node.addresses.iter().filter(|of| of.network == *network);
@@ -88,9 +84,8 @@ pub(super) fn ways(nodes: &[NodePlace], network: &NetworkId) -> BTreeSet<Way> {
     ways
 }
 
-/// The table that marks flows which come in over `interface`, where the task
-/// has the addresses `own` and answers at the ports `open`; its way out starts at
-/// `out`.
+/// Builds the table that marks flows arriving on `interface`. `own` holds the task's addresses
+/// there, `open` its allowed ports, and `out` the source addresses of its default routes.
 pub(super) fn ruleset(
     interface: &str,
     own: &[Prefix],
@@ -130,8 +125,9 @@ pub(super) fn ruleset(
     }
 }
 
-/// Clients come to published ports, and so do the others on this network: a
-/// container reaches another's other ports only over a network that both name.
+/// Returns rules that admit only the published ports from the ingress network. This also applies to
+/// other containers on it, which can reach other ports only over a network that both have
+/// explicitly joined.
 fn admitted(interface: &str, open: &OpenPorts) -> Vec<Rule> {
     let Some(open) = open else {
         return Vec::new();
@@ -155,8 +151,9 @@ fn admitted(interface: &str, open: &OpenPorts) -> Vec<Rule> {
     rules
 }
 
-/// Answers take their flow's way. Where a container has no way out, one that
-/// leads to the interface lets answers begin, and nothing else pass.
+/// Returns rules that route replies by their flow's mark. A container without a default route gets
+/// one on the ingress interface so that it can reply, and these rules reject its other traffic on
+/// that route.
 fn answering(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
     let closed = own.iter().filter(|own| is_closed(own.address, out));
     let closed: Vec<&Prefix> = closed.collect();
@@ -171,7 +168,7 @@ fn answering(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
             Expression::Destination(prefix.block()),
             Expression::Accept,
         ]);
-        // The node stops everything; these learn it at once.
+        // The node would drop this traffic anyway. Rejecting it here makes it fail immediately.
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             rules.push(vec![
                 family(),
@@ -184,14 +181,14 @@ fn answering(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
     rules
 }
 
-/// Whether a container with this address has no way out in its family.
+/// Returns whether the container has no default route for this address's IP family.
 pub(super) fn is_closed(own: IpAddr, out: &[IpAddr]) -> bool {
     out.iter().all(|out| out.is_ipv4() != own.is_ipv4())
 }
 
-/// A socket that is bound to no address answers a datagram from the address
-/// where its way to the client starts, before any mark is seen. So datagrams of
-/// clients outside come to that very address.
+/// Returns rules that DNAT external clients' UDP datagrams to the source address of the container's
+/// default route. A wildcard-bound socket replies from that address, because it is chosen before
+/// any mark applies.
 fn datagrams(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
     let mut rules = Vec::new();
     for prefix in own {
@@ -211,8 +208,8 @@ fn datagrams(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
     rules
 }
 
-/// What must change so that the kernel has these ways, over the link of that
-/// index, and no others.
+/// Returns the steps that reconcile the kernel's return routes with `ways`, using the link with
+/// index `link`.
 pub(super) fn plan(ways: &BTreeSet<Way>, link: u32, found: &FoundWays) -> Vec<Step> {
     let wanted: BTreeMap<Key, Way> = ways.iter().map(|way| (way.key(), *way)).collect();
     let mut steps = Vec::new();
@@ -220,7 +217,7 @@ pub(super) fn plan(ways: &BTreeSet<Way>, link: u32, found: &FoundWays) -> Vec<St
         if found.routes.get(key) != Some(&(way.gateway, link)) {
             steps.push(Step::SetRoute(*way));
         }
-        // After its route: a rule never leads nowhere.
+        // Add the rule after its route, so that it never points to an empty table.
         if !found.rules.contains(key) {
             steps.push(Step::AddRule(*key));
         }
@@ -238,7 +235,7 @@ mod tests {
     use skep_control::model::Address;
 
     #[test]
-    fn who_has_no_way_out_answers_and_does_nothing_else_there() {
+    fn container_without_default_route_may_only_send_replies() {
         let own = [Prefix::parse("10.0.0.5/24").unwrap()];
         let last = |out: &[IpAddr]| {
             let rules = answering("eth0", &own, out);
@@ -268,7 +265,7 @@ mod tests {
         }
     }
 
-    /// The kernel's side of a step.
+    /// Simulates a step's effect on the kernel.
     fn apply(found: &mut FoundWays, step: Step, link: u32) {
         match step {
             Step::SetRoute(way) => drop(found.routes.insert(way.key(), (way.gateway, link))),
@@ -279,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_a_way_a_family_and_one_mark() {
+    fn each_node_has_one_mark_and_one_route_per_family() {
         let nodes = [
             node("a", &["fd00::2", "10.0.0.2"]),
             node("b", &["10.0.0.3"]),
@@ -298,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn an_applied_plan_plans_to_nothing_and_leaves_the_others_alone() {
+    fn plan_is_idempotent_and_leaves_unchanged_routes_alone() {
         let nodes = |last: &[&str]| {
             let nodes: Vec<NodePlace> = last.iter().map(|last| node(last, &[last])).collect();
             ways(&nodes, &"ingress".into())

@@ -1,10 +1,11 @@
-//! What the packet filter is to hold, from bridges and published ports. Pure.
+//! Builds the nftables rules for bridges and published ports. No I/O.
 //!
-//! Invariants: a client's address is kept, except where the answer would not
-//! find its way back through this node (a container that reaches its own
-//! bridge's published port, and loopback); nothing enters a bridge from
-//! outside but answers and published ports; nothing leaves an internal one; no
-//! container speaks VXLAN to a node.
+//! Invariants:
+//! - The client's source address is preserved, unless the reply would not return through this node
+//!   (hairpin traffic from the same bridge, and loopback).
+//! - Only replies and traffic to published ports enter a bridge from outside.
+//! - Nothing leaves an internal bridge.
+//! - No container can send VXLAN packets to a node.
 
 use super::nft::{Base, Chain, ChainType, Expression, Family, Hook, Prefix, Protocol, Ruleset};
 use super::shape::{Carrier, Shape};
@@ -12,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Where people hard-code their resolver.
+/// The address of Docker's embedded resolver, which users hard-code.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
 
-/// The kernel's own priorities, in nft's words: raw, dstnat, filter, srcnat.
+/// The standard nft priorities `raw`, `dstnat`, `filter` and `srcnat`.
 const PRIORITY_RAW: i32 = -300;
 pub(super) const PRIORITY_DESTINATION_NAT: i32 = -100;
 pub(super) const PRIORITY_FILTER: i32 = 0;
@@ -26,20 +27,21 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 const PUBLISHED: &str = "published";
 pub(super) const FORWARD: &str = "forward";
 
-/// A port of this node that leads to containers.
+/// A published host port and its backends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Published {
-    /// The unspecified address of a family stands for each of this node's.
+    /// The unspecified address stands for all of the node's addresses of that IP family.
     pub(super) host: IpAddr,
     pub(super) port: u16,
     pub(super) protocol: Protocol,
-    /// Several are balanced by chance. None: nothing answers. Of `host`'s
-    /// family, but for one of IPv6 where there are none: then clients are
-    /// carried (see [`super::relay`]), and no rule leads them.
+    /// The backends, chosen at random per flow. May be empty. They are of the same IP family as
+    /// `host`, except that an IPv6 port without IPv6 backends has IPv4 ones. Its clients are then
+    /// proxied (see [`super::relay`]) instead of DNATed.
     pub(super) targets: Vec<(IpAddr, u16)>,
 }
 
-/// The table of the node's own namespace. `tunnels`: the UDP port of VXLAN, in a swarm.
+/// Builds the table for the host namespace. `tunnels` is the VXLAN UDP port, if the node is in a
+/// swarm.
 pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u16>) -> Ruleset {
     let bridges: Vec<&Shape> = shapes
         .iter()
@@ -115,8 +117,8 @@ pub(super) fn spare_loopback(ruleset: &mut Ruleset, ports: impl Iterator<Item = 
     }
 }
 
-/// The table of a container's namespace: the resolver that people expect at
-/// port 53 listens elsewhere, so that a container may serve DNS itself.
+/// Builds the table for a container's namespace. It redirects port 53 of the resolver's address to
+/// the resolver's real ports, so that the container can serve DNS itself.
 pub(super) fn container(udp_port: u16, tcp_port: u16) -> Ruleset {
     let to_resolver = |protocol, port| {
         vec![
@@ -177,8 +179,8 @@ fn to_published() -> Vec<Expression> {
     vec![Expression::ToLocal, Expression::Jump(PUBLISHED.into())]
 }
 
-/// The kernel refuses what a neighbour sends to 127.0.0.1, unless that is led
-/// elsewhere before it looks.
+/// Returns a rule that skips DNAT for external packets addressed to 127.0.0.0/8. The kernel drops
+/// them as martians, unless DNAT rewrites them first.
 fn not_to_loopback() -> Vec<Expression> {
     vec![
         Expression::Family(Family::V4),
@@ -190,14 +192,14 @@ fn not_to_loopback() -> Vec<Expression> {
 fn published_rules(published: &[Published]) -> Vec<Vec<Expression>> {
     let mut rules = Vec::new();
     if published.iter().any(|p| p.host.is_ipv6()) {
-        // IPv6 has no way back to loopback: those clients are carried.
+        // IPv6 cannot route replies back to loopback, so those clients are proxied.
         rules.push(vec![
             Expression::Family(Family::V6),
             Expression::Destination(single(IpAddr::V6(Ipv6Addr::LOCALHOST))),
             Expression::Return,
         ]);
     }
-    // A certain address before any: the narrower binding wins.
+    // Put specific addresses before wildcards, so that the narrower binding wins.
     let sorted: BTreeSet<(bool, &Published)> = published
         .iter()
         .map(|p| (p.host.is_unspecified(), p))
@@ -225,8 +227,9 @@ fn published_rules(published: &[Published]) -> Vec<Vec<Expression>> {
     rules
 }
 
-/// Bridges may carry packets from loopback, for ports published at 127.0.0.1;
-/// so what comes *to* loopback over them is a forgery.
+/// Returns rules that drop packets arriving on a bridge for 127.0.0.0/8. Bridges have
+/// `route_localnet` set for ports published at 127.0.0.1, so the kernel would accept such forged
+/// packets.
 fn guard(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     let forged = |shape: &&Shape| {
         vec![
@@ -244,8 +247,8 @@ fn postrouting(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     for shape in bridges {
         let out = || Expression::OutputIs(shape.bridge.clone());
         for subnet in &shape.subnets {
-            // Hairpin: the answer would go straight to the asker, from an
-            // address that it never spoke to.
+            // Hairpin NAT: without SNAT, the reply would go straight to the client, from an address
+            // that the client never contacted.
             rules.push(vec![
                 Expression::Family(Family::of(subnet.prefix.address)),
                 Expression::Source(subnet.prefix),
@@ -282,8 +285,8 @@ fn postrouting(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     rules
 }
 
-/// Containers of this node that ask a published port: their addresses mean
-/// nothing to a task elsewhere, or are those of another container there, or of
+/// Returns rules that masquerade local containers' traffic to a published port over the ingress
+/// network. On the task's node, their addresses are unroutable, or belong to another container or
 /// the task itself.
 fn to_ingress(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     let Some(ingress) = bridges.iter().find(|shape| shape.is_ingress) else {
@@ -303,9 +306,9 @@ fn to_ingress(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
     subnets.map(|subnet| rule(subnet.prefix)).collect()
 }
 
-/// VXLAN believes whoever reaches its port, at any address of any node: a container
-/// could put frames on networks that it is not on. Over an operator's own bridge
-/// those of real nodes may come.
+/// Returns rules that drop containers' packets to the VXLAN port. VXLAN accepts any sender at any
+/// node address, so a container could inject frames into networks that it has not joined. An
+/// operator's own bridge is exempt, since real nodes' packets may arrive over it.
 fn forged_frames(bridges: &[&Shape], port: Option<u16>, leave: bool) -> Vec<Vec<Expression>> {
     let rule = |shape: &&Shape| {
         let mut rule = vec![
@@ -338,11 +341,11 @@ fn forward(bridges: &[&Shape], tunnels: Option<u16>) -> Vec<Vec<Expression>> {
     let internal = || bridges.iter().filter(|shape| shape.internal);
     let mut rules: Vec<Vec<Expression>> = internal().map(leaving).collect();
     rules.extend(internal().map(entering));
-    // Before answers pass: a raw socket can forge the question.
+    // This must precede the established rule: a raw socket can forge the flow's first packet.
     rules.extend(forged_frames(bridges, tunnels, true));
     rules.push(vec![Expression::Established, Expression::Accept]);
     rules.push(vec![Expression::Redirected, Expression::Accept]);
-    // By this one clients come in, and nobody goes out.
+    // The ingress bridge only admits clients and allows no outbound connections.
     rules.extend(bridges.iter().filter(|s| s.is_ingress).map(leaving));
     rules.extend(bridges.iter().filter(|s| !s.internal).map(entering));
     rules
@@ -382,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn an_internal_bridge_has_no_way_out() {
+    fn internal_bridge_has_no_external_connectivity() {
         let shapes = [bridge("aaaaaaaaaaaa", "10.0.0.0/24", true)];
         let ruleset = node(&shapes.iter().collect::<Vec<_>>(), &[], None);
         let forward = chain(&ruleset, "forward");
@@ -396,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn the_narrower_binding_comes_first_and_a_port_without_backends_is_not_there() {
+    fn specific_binding_comes_first_and_port_without_backends_has_no_rule() {
         let ports = [
             published("0.0.0.0", &["10.0.0.2"]),
             published("192.0.2.1", &["10.0.0.3"]),

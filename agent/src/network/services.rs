@@ -1,8 +1,8 @@
-//! What the cluster's routes mean on this node: ports that lead to backends,
-//! names, and the ways by which clients are answered. Pure.
+//! Derives this node's view of services from the cluster's routes: published ports and their
+//! backends, DNS names, and return routes. No I/O.
 //!
-//! Invariant: it can be written down and read again, so that an agent that
-//! restarts keeps what its predecessor was told until it is told anew.
+//! Invariant: the state is serializable, so a restarted agent keeps the previous agent's view until
+//! it receives new routes.
 
 use super::nft::Protocol;
 use super::ports::SERVICE;
@@ -15,53 +15,53 @@ use skep_control::routes::{Backend, NamedContainer, Routes, ServiceRoute};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A port of a service on each node.
+/// A service port that is published on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServicePort {
-    /// Who holds the port: told from containers by its two words.
+    /// The port's owner, `service NAME`. The prefix distinguishes it from a container ID.
     pub(super) owner: String,
-    /// At the addresses of this interface, of the family of `published.host`;
-    /// empty: just there.
+    /// If set, the port is published at this interface's addresses of the same IP family as
+    /// `published.host`. If empty, it is published at `published.host`.
     #[serde(default)]
     pub(super) interface: String,
-    /// Its targets are on the ingress network: any node reaches them.
+    /// The port and its backends on the ingress network, which every node can reach.
     pub(super) published: Published,
-    /// Backends that are not there: only their own node reaches them.
+    /// Backends that are not on the ingress network, which only their own node can reach.
     #[serde(default)]
     pub(super) near: Vec<(IpAddr, u16)>,
-    /// Where its tasks listen; `None`: an older agent did not write it down.
+    /// The port that the tasks listen on. `None` in state saved by an older agent.
     #[serde(default)]
     pub(super) target: Option<u16>,
 }
 
-/// Where tasks of a service answer clients; `None`: that is not known.
+/// The ports on which a service's tasks accept ingress traffic. `None` if unknown.
 pub(super) type OpenPorts = Option<BTreeSet<(Protocol, u16)>>;
 
-/// A service on one network: what its names mean there.
+/// A service's names, VIPs and tasks on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
     pub(super) network: String,
-    /// Its own name first.
+    /// The service's name, followed by its aliases.
     pub(super) names: Vec<String>,
-    /// None: the names mean its tasks.
+    /// If empty, the names resolve to the tasks' addresses.
     pub(super) virtual_ips: Vec<IpAddr>,
-    /// Those that run and are healthy.
+    /// The running, healthy tasks.
     pub(super) tasks: Vec<TaskPlace>,
-    /// Callers are led to tasks on this node, where there are some.
+    /// Clients are balanced only to tasks on this node, if there are any.
     pub(super) prefers_local: bool,
     pub(super) ports: Vec<NamedPort>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TaskPlace {
-    /// The name of its container.
+    /// The name of the task's container.
     pub(super) name: String,
-    /// And its full id.
+    /// The container's full ID.
     pub(super) container: String,
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// A port of a service, as SRV records are asked for it.
+/// A service port, as used for SRV lookups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NamedPort {
     pub(super) name: String,
@@ -75,17 +75,17 @@ pub(super) struct NamedPort {
 pub(super) struct Services {
     pub(super) ports: Vec<ServicePort>,
     pub(super) places: Vec<Place>,
-    /// How tasks answer clients that other nodes led to them.
+    /// The return routes through the ingress nodes.
     pub(super) ways: BTreeSet<Way>,
-    /// Backends' addresses that were containers' of this node.
+    /// The backend addresses that belonged to this node's containers when the routes arrived.
     pub(super) here: BTreeSet<IpAddr>,
-    /// Other nodes' containers without a service.
+    /// Standalone containers on other nodes.
     pub(super) others: Vec<Other>,
     /// Services that publish nothing, by name.
     pub(super) unpublished: BTreeSet<String>,
 }
 
-/// What a container on another node is called on a network.
+/// The names and addresses of a remote container on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Other {
     pub(super) network: String,
@@ -94,8 +94,8 @@ pub(super) struct Other {
 }
 
 impl Services {
-    /// `ingress`: the network by which nodes reach backends elsewhere; `own`:
-    /// the addresses of this node's containers.
+    /// Derives the services from `routes`. `ingress` is the network over which nodes reach remote
+    /// backends. `own` holds the addresses of this node's containers.
     pub(super) fn of(routes: &Routes, ingress: Option<&NetworkId>, own: &BTreeSet<IpAddr>) -> Self {
         let services = routes.services.iter().map(|service| &**service);
         let ports = services.clone().flat_map(|service| ports(service, ingress));
@@ -113,7 +113,7 @@ impl Services {
         of
     }
 
-    /// Addresses that anything is led to.
+    /// Returns the addresses of all backends.
     pub(super) fn backends(&self) -> BTreeSet<IpAddr> {
         let ports = self.ports.iter();
         let ports = ports.flat_map(|port| port.near.iter().chain(&port.published.targets));
@@ -124,7 +124,8 @@ impl Services {
             .collect()
     }
 
-    /// Where a task answers clients, by its name, which begins with its service's.
+    /// Returns the ports on which a task accepts ingress traffic. The task's name starts with its
+    /// service's name.
     pub(super) fn open_ports(&self, task: &str) -> OpenPorts {
         let service = task.split('.').next().unwrap_or_default();
         let owner = format!("{SERVICE}{service}");
@@ -134,7 +135,7 @@ impl Services {
         (!open.is_empty() || self.unpublished.contains(service)).then_some(open)
     }
 
-    /// Which container a task's address is, by its full id.
+    /// Returns the full container ID for each task address.
     pub(super) fn holders(&self) -> BTreeMap<IpAddr, &str> {
         let tasks = self.places.iter().flat_map(|place| &place.tasks);
         let held = tasks.flat_map(|task| {
@@ -144,7 +145,7 @@ impl Services {
         held.collect()
     }
 
-    /// Leads to none of this node's any more but to those that are alive.
+    /// Removes the local backends that are not in `alive`.
     pub(super) fn keep_backends(&mut self, alive: &BTreeSet<IpAddr>) {
         let here = &self.here;
         let is_kept = |address: &IpAddr| !here.contains(address) || alive.contains(address);
@@ -177,7 +178,7 @@ fn ports(service: &ServiceRoute, ingress: Option<&NetworkId>) -> Vec<ServicePort
         .collect()
 }
 
-/// One for each family, or the one address that it is published at.
+/// Returns one entry per IP family, or a single one if the port has an explicit host address.
 fn published(
     service: &ServiceRoute,
     port: &PortConfig,
@@ -210,7 +211,7 @@ fn published(
     let to_family = |host: IpAddr| {
         let (mut targets, mut near) = backends(host.is_ipv4());
         if host.is_ipv6() && targets.is_empty() && near.is_empty() {
-            // Its clients are carried.
+            // There are no IPv6 backends, so IPv6 clients are proxied to the IPv4 ones.
             (targets, near) = backends(true);
         }
         ServicePort {
@@ -228,13 +229,13 @@ fn published(
     };
     let hosts = match port.host_ip.parse() {
         Ok(host) => vec![host],
-        // All, or those of an interface.
+        // All addresses, or those of an interface.
         Err(_) => vec![ANY_V4, ANY_V6],
     };
     hosts.into_iter().map(to_family).collect()
 }
 
-/// A backend's first address of a family, on `network` if one is named.
+/// Returns a backend's first address of the given IP family, on `network` if one is given.
 fn address(backend: &Backend, is_v4: bool, network: Option<&NetworkId>) -> Option<IpAddr> {
     let mut addresses = backend.addresses.iter().filter(|address| {
         address.ip.is_ipv4() == is_v4 && network.is_none_or(|network| address.network == *network)
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_published_at_one_address_alone() {
+    fn port_with_a_host_ip_is_published_only_there() {
         let mut service = route();
         service.ports[0].host_ip = "192.0.2.1".into();
         let routes = Routes {
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_on_the_ingress_network_is_only_near() {
+    fn backend_outside_the_ingress_network_is_only_reachable_locally() {
         let routes = Routes {
             services: vec![route().into()],
             ..Routes::default()

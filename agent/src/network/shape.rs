@@ -1,15 +1,15 @@
-//! A network's record as the kernel needs it. Pure.
+//! Parses a network's record, with its Docker options and subnets, into the configuration that is
+//! applied to the kernel. No I/O.
 //!
-//! Owns the reading of Docker's options and addresses out of a record.
-//! Invariant: what cannot be read is left at Docker's default, for records
-//! were checked when they were made.
+//! Invariant: an unparsable option falls back to Docker's default, since records are validated when
+//! they are created.
 
 use super::nft::Prefix;
 use skep_control::model::{IpamConfig, Network as NetworkRecord, NetworkSpec};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-/// Options that bridges know.
+/// The options of the bridge driver.
 pub(super) mod option {
     pub(in crate::network) const NAME: &str = "com.docker.network.bridge.name";
     pub(in crate::network) const DEFAULT: &str = "com.docker.network.bridge.default_bridge";
@@ -23,12 +23,12 @@ pub(super) mod option {
 /// The name of the default bridge's link.
 pub(super) const DEFAULT_BRIDGE: &str = "skep0";
 
-/// What carries a network's packets.
+/// The kind of network driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Carrier {
-    /// A bridge of this node; an overlay's has a tunnel device among its ports.
+    /// A bridge on this node. An overlay's bridge has a tunnel device among its ports.
     Bridge,
-    /// A link of the node's, which containers stand on beside the node.
+    /// macvlan interfaces on one of the node's links.
     Link,
     /// The node's own namespace.
     Host,
@@ -37,7 +37,7 @@ pub(super) enum Carrier {
 }
 
 impl Carrier {
-    /// Containers have addresses and names there.
+    /// Returns whether containers get their own addresses and names on such a network.
     pub(super) fn has_places(self) -> bool {
         matches!(self, Self::Bridge | Self::Link)
     }
@@ -49,7 +49,7 @@ pub(super) struct Subnet {
     pub(super) prefix: Prefix,
     pub(super) gateway: Option<IpAddr>,
     pub(super) range: Option<Prefix>,
-    /// Addresses that are never given.
+    /// Addresses that are never allocated.
     pub(super) taken: Vec<IpAddr>,
 }
 
@@ -62,31 +62,31 @@ pub(super) struct Shape {
     pub(super) mac: [u8; 6],
     pub(super) mtu: u32,
     pub(super) subnets: Vec<Subnet>,
-    /// No way out and none in.
+    /// The network has no external connectivity in either direction.
     pub(super) internal: bool,
-    /// Nodes lead clients of published ports in over it, and nobody out.
+    /// The ingress network. It carries inbound traffic to published ports, and no outbound traffic.
     pub(super) is_ingress: bool,
-    /// Outbound packets carry the node's address.
+    /// Outbound packets are SNATed to the node's address.
     pub(super) masquerade: bool,
     /// Containers on it may talk to each other.
     pub(super) between_containers: bool,
-    /// Names are answered at 127.0.0.11.
+    /// The network has embedded DNS at 127.0.0.11.
     pub(super) has_names: bool,
-    /// Where ports are published that name no address of the host.
+    /// The default host address for published ports.
     pub(super) host_binding: Option<IpAddr>,
-    /// The overlay's number between nodes; 0: it is none.
+    /// The overlay's VNI, or 0 if the network is not an overlay.
     pub(super) vni: u32,
-    /// Its frames leave the node in datagrams only, which nobody else reads.
+    /// Frames leave the node only in encrypted QUIC datagrams.
     pub(super) is_encrypted: bool,
 }
 
 impl Shape {
-    /// The VXLAN device between the bridge and the other nodes.
+    /// Returns the name of the VXLAN device that connects the bridge to other nodes.
     pub(super) fn tunnel(&self) -> String {
         format!("vx-{}", self.short_id())
     }
 
-    /// The TAP device for frames that go in datagrams.
+    /// Returns the name of the TAP device for frames sent over QUIC.
     pub(super) fn ferry(&self) -> String {
         format!("qx-{}", self.short_id())
     }
@@ -142,7 +142,7 @@ pub(super) fn shape(record: &NetworkRecord) -> Shape {
     }
 }
 
-/// What Docker takes for yes and no; `None`: neither.
+/// Parses a boolean as Docker does. Returns `None` if it is invalid.
 pub(super) fn truth(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -151,8 +151,8 @@ pub(super) fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// A node's own bridge has its subnet's first address, unless it was given
-/// another.
+/// Returns the network's subnets. A local bridge's gateway defaults to the subnet's first host
+/// address.
 fn subnets(spec: &NetworkSpec) -> Vec<Subnet> {
     let mut subnets: Vec<Subnet> = spec.ipam.config.iter().filter_map(subnet).collect();
     if spec.driver == "bridge" {
@@ -165,7 +165,7 @@ fn subnets(spec: &NetworkSpec) -> Vec<Subnet> {
     subnets
 }
 
-/// `None`: no subnet can be read out of it.
+/// Parses an IPAM config. Returns `None` if its subnet is invalid.
 pub(super) fn subnet(config: &IpamConfig) -> Option<Subnet> {
     let prefix = Prefix::parse(&config.subnet)?.block();
     // Some clients write the gateway with the subnet's length.
@@ -183,7 +183,7 @@ pub(super) fn subnet(config: &IpamConfig) -> Option<Subnet> {
     })
 }
 
-/// A locally administered address, always the same for the same text.
+/// Derives a locally administered MAC address deterministically from `text`.
 pub(super) fn mac_of(text: &str) -> [u8; 6] {
     let mut hasher = DefaultHasher::new();
     text.hash(&mut hasher);
@@ -191,7 +191,7 @@ pub(super) fn mac_of(text: &str) -> [u8; 6] {
     [0x02, a, b, c, d, e]
 }
 
-/// The address a container gets where the user asks for none.
+/// Returns a container's default MAC address.
 pub(super) fn mac_for(address: IpAddr, endpoint: &str) -> [u8; 6] {
     match address {
         IpAddr::V4(v4) => {
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn macs_are_read_as_they_are_written() {
+    fn mac_addresses_round_trip_through_text() {
         let mac = [0x02, 0x42, 0xac, 0x11, 0, 2];
         assert_eq!(mac_for("172.17.0.2".parse().unwrap(), ""), mac);
         assert_eq!(mac_text(mac), "02:42:ac:11:00:02");
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_are_not_there_are_dockers_defaults() {
+    fn missing_options_use_docker_defaults() {
         let mut record = NetworkRecord {
             id: "0123456789abcdef".into(),
             ..NetworkRecord::default()

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-/// Writes one, unless it is so already. What is below `net` is of the calling
-/// thread's namespace.
+/// Sets a sysctl unless it already has that value. Paths under `net` apply to the calling thread's
+/// network namespace.
 pub(super) fn set(path: &str, value: &str) -> std::io::Result<()> {
     if is(path, value) {
         return Ok(());
@@ -16,7 +16,7 @@ pub(super) fn is(path: &str, value: &str) -> bool {
     now.is_ok_and(|now| now.trim() == value)
 }
 
-/// Writes a number, unless a larger one is there.
+/// Raises a numeric sysctl to at least `least`.
 pub(super) fn raise(path: &str, least: u32) -> std::io::Result<()> {
     let now = std::fs::read_to_string(Path::new("/proc/sys").join(path))?;
     match now.trim().parse::<u32>() {
@@ -25,15 +25,15 @@ pub(super) fn raise(path: &str, least: u32) -> std::io::Result<()> {
     }
 }
 
-/// Has interfaces that learn their router and their address from what routers
-/// say go on with it when this machine forwards IPv6: the kernel takes it for a
-/// router itself then, and would forget both.
+/// Changes `accept_ra` from 1 to 2 on all interfaces. With IPv6 forwarding on, the kernel would
+/// otherwise ignore router advertisements, and those interfaces would lose their default route and
+/// address.
 pub(super) fn keep_hearing_routers() {
     let interfaces = std::fs::read_dir("/proc/sys/net/ipv6/conf");
     for interface in interfaces.into_iter().flatten().flatten() {
         let setting = interface.path().join("accept_ra");
         if std::fs::read_to_string(&setting).is_ok_and(|now| now.trim() == "1") {
-            // One that has just gone needs none.
+            // Ignore errors, since the interface may just have been removed.
             let _ = std::fs::write(&setting, "2");
         }
     }

@@ -1,11 +1,12 @@
-//! What skep has in the packet filter of each container's namespace, made what
-//! it is to be: the way to its resolver, and a table of virtual addresses for
-//! each of its networks.
+//! Reconciles skep's nftables tables in each container's namespace: the redirect to its resolver,
+//! and one VIP table per network.
 //!
-//! Invariants: a table is replaced in one step and only when it differs; it is
-//! encoded once for all containers of its network; flows to who is gone are
-//! forgotten, others never notice. The socket stays open for as long as the
-//! container lives, for entering a namespace costs a thread.
+//! Invariants: a table is replaced atomically and only if it differs. It is encoded once for all
+//! containers on its network. Conntrack entries for removed backends are deleted, and other flows
+//! are unaffected.
+//!
+//! The netlink sockets stay open for the container's lifetime, because entering a namespace needs a
+//! thread.
 
 use super::balance::{self, Led};
 use super::core::Core;
@@ -23,12 +24,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// The virtual addresses of a network, and the table that leads there.
+/// A network's VIP backends and the encoded table for them.
 type Shared = (Arc<Led>, Arc<Prepared>);
-/// By network id.
+/// The VIP tables by network ID.
 type Given = BTreeMap<String, Shared>;
 
-/// What all containers share.
+/// The load-balancing state shared by all containers.
 #[derive(Default)]
 pub(super) struct Balance {
     networks: Given,
@@ -48,9 +49,9 @@ pub(super) struct Tables {
     firewall: Firewall,
     flows: Socket,
     resolver: Option<Arc<Prepared>>,
-    /// What it was given last.
+    /// The VIP tables that were last assigned.
     given: Given,
-    /// Set when it is given something else, for who still looks at its flows.
+    /// Set when the tables change, to notify a conntrack cleanup that is still pending or running.
     is_outdated: Arc<AtomicBool>,
 }
 
@@ -67,14 +68,13 @@ impl Tables {
         })
     }
 
-    /// The way to the container's resolver.
+    /// Installs the table that redirects DNS queries to the container's resolver.
     pub(super) fn lead_to_resolver(&mut self, prepared: Prepared) -> Result<()> {
         self.resolver = Some(Arc::new(prepared));
         self.put_right()
     }
 
-    /// Exactly these networks' virtual addresses lead somewhere. Returns whether
-    /// that is new.
+    /// Installs the VIP tables of exactly these networks. Returns whether they changed.
     fn give(&mut self, wanted: Given) -> Result<bool> {
         let is_same = |(network, (_, table)): (&String, &Shared)| {
             let given = self.given.get(network);
@@ -88,9 +88,9 @@ impl Tables {
         self.put_right().map(|()| true)
     }
 
-    /// Its flows to forget: UDP clients keep their port, and would be led on to
-    /// who has left; TCP ends with its connection, and may go on until its other
-    /// end is gone.
+    /// Builds the conntrack cleanup task for this container. UDP clients keep their source port and
+    /// would otherwise stay with a removed backend. TCP connections may continue until their
+    /// backend is gone.
     fn misled(&self, alive: &Arc<BTreeSet<IpAddr>>, gone: &BTreeSet<IpAddr>) -> Task {
         Task {
             socket: Arc::clone(&self.flows),
@@ -105,7 +105,7 @@ impl Tables {
         }
     }
 
-    /// Makes what the kernel has what it is to be.
+    /// Reconciles the container's tables in the kernel.
     pub(super) fn put_right(&mut self) -> Result<()> {
         let present = self.firewall.present()?;
         let tables = self.given.values().map(|(_, table)| table);
@@ -127,7 +127,7 @@ impl Tables {
 }
 
 impl Core {
-    /// Virtual addresses lead where the services say, in every container.
+    /// Updates the VIP tables of every container from the current services.
     pub(super) fn apply_balance(&mut self) -> Result<()> {
         let local = self.own_addresses();
         let led = balance::led(&self.services.places, &self.ended, &local);
@@ -142,7 +142,7 @@ impl Core {
         }
         let mut first = Ok(());
         let living = &self.living;
-        // Of a large cluster they are many, and mostly nothing changed.
+        // Clone lazily: the set is large in a big cluster, and usually nothing has changed.
         let alive = LazyCell::new(|| Arc::new(living.clone()));
         let nobody = BTreeSet::new();
         for attached in self.containers.values_mut() {
@@ -168,14 +168,14 @@ impl Core {
         first
     }
 
-    /// Copies of the sockets of a container's resolver.
+    /// Returns duplicates of a container's resolver sockets.
     pub(super) fn resolver_sockets(&self, container: &str) -> Vec<OwnedFd> {
         let attached = self.containers.get(container);
         let resolver = attached.and_then(|attached| attached.resolver.as_ref());
         resolver.map_or_else(Vec::new, Server::sockets)
     }
 
-    /// Puts right what somebody changed inside of containers.
+    /// Reverts external changes to the tables inside containers.
     pub(super) fn repair_tables(&mut self) {
         for (container, attached) in &mut self.containers {
             if let Some(tables) = &mut attached.tables
@@ -186,8 +186,8 @@ impl Core {
         }
     }
 
-    /// Others than before live in the cluster, or `gone` end here: flows to them
-    /// would go on into nothing.
+    /// Queues the deletion of containers' conntrack entries for the addresses in `gone`, which have
+    /// left the cluster or exited here. Those flows would otherwise be black-holed.
     pub(super) fn forget_dead_inside(&mut self, gone: &BTreeSet<IpAddr>) {
         if gone.is_empty() {
             return;

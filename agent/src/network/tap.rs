@@ -1,8 +1,7 @@
-//! TAP devices: a network's frames as a file of this process.
+//! Creates and opens TAP devices, which expose a network's frames to the agent as a file.
 //!
-//! Invariant: a device outlives the agent that made it, and has no carrier
-//! while nobody has it open; so an agent that is started anew finds its
-//! network's links as they were.
+//! Invariant: a device outlives the agent that created it, and has no carrier while it is not open.
+//! A restarted agent therefore finds the network's links unchanged.
 
 use crate::error::{Error, Kind, Result};
 use std::fs::{File, OpenOptions};
@@ -12,13 +11,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 const DEVICE: &str = "/dev/net/tun";
-/// Whoever had it open may just be ending: tries, and the wait between them.
+/// The number of attempts and their interval while the device is busy, since its previous user may
+/// still be exiting.
 const BUSY_TRIES: usize = 100;
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
-/// Bytes of an interface's name with the zero that ends it.
+/// The size of an interface name, including the NUL.
 const NAME_BYTES: usize = 16;
 
-/// `struct ifreq` of the kernel, as far as it is read here.
+/// The kernel's `struct ifreq`, with only the fields used here.
 #[repr(C)]
 struct Request {
     name: [u8; NAME_BYTES],
@@ -26,7 +26,7 @@ struct Request {
     rest: [u8; 22],
 }
 
-/// Makes the device if it is not there; it stays until it is removed.
+/// Creates a persistent TAP device if it does not exist.
 pub(super) fn make(name: &str) -> Result<()> {
     let file = open(name)?;
     // SAFETY: a number is passed by value, to an open descriptor.
@@ -37,7 +37,7 @@ pub(super) fn make(name: &str) -> Result<()> {
     }
 }
 
-/// Its frames: one for each read and write, which do not wait.
+/// Opens a TAP device in non-blocking mode. Each read or write transfers one frame.
 pub(super) fn open(name: &str) -> Result<File> {
     let file = OpenOptions::new()
         .read(true)
