@@ -1,4 +1,4 @@
-//! The Engine API without a client's start-up in the figures.
+//! A minimal Engine API client, so that measurements exclude a CLI's startup time.
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
@@ -8,12 +8,12 @@ use smol_hyper::rt::FuturesIo;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Between two looks at what should have happened.
+/// Poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// What takes longer is stuck. Seconds.
+/// Timeout after which a wait is considered stuck.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// A daemon's API.
+/// A client for one daemon's API socket.
 pub(crate) struct Api {
     socket: PathBuf,
 }
@@ -23,7 +23,7 @@ impl Api {
         Self { socket }
     }
 
-    /// One request on a connection of its own; `null` when there is no JSON.
+    /// Sends one request on a new connection. Returns the JSON body, or `null` if there is none.
     pub(crate) fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
         let (status, reply) = smol::block_on(ask(&self.socket, method, path, body))
             .unwrap_or_else(|error| panic!("{method} {path}: {error}"));
@@ -31,7 +31,7 @@ impl Api {
         reply
     }
 
-    /// Whether a request was done within `patience`.
+    /// Returns true if the request succeeded within the timeout `patience`.
     pub(crate) fn try_call(
         &self,
         method: &str,
@@ -48,7 +48,7 @@ impl Api {
         outcome.is_ok_and(|(status, _)| status < 400)
     }
 
-    /// Tasks of a service that are meant to run.
+    /// Returns the service's tasks whose desired state is running.
     pub(crate) fn tasks(&self, service: &str) -> Vec<Value> {
         let filters = json!({"service": [service], "desired-state": ["running"]}).to_string();
         let path = format!("/v1.41/tasks?filters={}", encoded(&filters));
@@ -56,7 +56,7 @@ impl Api {
         tasks.as_array().cloned().unwrap_or_default()
     }
 
-    /// Containers of running tasks of a service.
+    /// Returns the container IDs of the service's running tasks.
     pub(crate) fn running(&self, service: &str) -> Vec<String> {
         let tasks = self.tasks(service);
         let of = |task: &Value| {
@@ -69,7 +69,7 @@ impl Api {
         tasks.iter().filter_map(of).collect()
     }
 
-    /// Looks until `done` is true; the time it took.
+    /// Polls until `done` is true, and returns the elapsed time.
     pub(crate) fn until(&self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Duration {
         let start = Instant::now();
         while !done(self) {
@@ -79,7 +79,7 @@ impl Api {
         start.elapsed()
     }
 
-    /// A service of `sleep` with restart delay 0 that dies of SIGKILL at once.
+    /// Creates a service that runs `sleep`, with restart delay 0 and SIGKILL as its stop signal.
     pub(crate) fn create_service(&self, name: &str, replicas: u64) -> Value {
         let spec = json!({
             "Name": name,
@@ -108,7 +108,7 @@ impl Api {
     }
 }
 
-/// Percent-encodes what JSON has and a query may not.
+/// Percent-encodes every byte, so that JSON can be used in a query string.
 fn encoded(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
@@ -136,7 +136,7 @@ async fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> O
     };
     smol::future::or(answer, async {
         drop(connection.await);
-        // The answer is still being read from what has arrived.
+        // The connection has closed, but the response may still be read from buffered data.
         smol::future::pending().await
     })
     .await

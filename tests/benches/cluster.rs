@@ -1,5 +1,5 @@
-//! Five nodes, three of them managers: skep beside Docker Swarm in as many
-//! namespaces. What is lost and how soon it is back; what it costs to wait.
+//! Compares skep with Docker Swarm on five nodes in namespaces, three of them managers. Measures
+//! recovery times after failures, and resource use while idle.
 
 use crate::api::Api;
 use crate::memory::{pss, ticks, written};
@@ -11,31 +11,32 @@ use std::time::{Duration, Instant, SystemTime};
 
 const MANAGERS: usize = 3;
 const WORKERS: usize = 2;
-/// Long enough for every timer. Seconds.
+/// Length of the idle measurement. Long enough for every timer to fire.
 const IDLE: Duration = Duration::from_secs(30);
-/// Times that a leader is killed.
+/// Number of times that the leader is killed.
 const FAILOVERS: usize = 3;
-/// How long one attempt to write may take before the next manager is asked.
+/// Timeout for one write attempt, after which the next manager is tried.
 const WRITE_PATIENCE: Duration = Duration::from_millis(400);
 const REPLICAS: u64 = 50;
-/// The kernel's clock ticks a second, as in /proc/PID/stat.
+/// Kernel clock ticks per second, the unit of /proc/PID/stat.
 const TICKS: f64 = 100.0;
 
-/// A node of either make.
+/// A skep or Docker node.
 trait Node {
     fn api(&self) -> Api;
-    /// Processes of the node itself, containers' apart.
+    /// Returns the PIDs of the node's own processes, excluding containers.
     fn pids(&self) -> Vec<u32>;
     fn kill(&mut self);
     fn start(&mut self);
     fn power_off(&mut self);
-    /// Bytes it has sent over its cable.
+    /// Returns the bytes sent on the node's network interface.
     fn sent_bytes(&self) -> u64;
-    /// Files of its data folder written to since then.
+    /// Returns the number of files in the data directory modified after `since`.
     fn written_since(&self, since: SystemTime) -> usize;
 }
 
-/// The two makes differ in how their processes are called.
+/// Implements `Node`. The two node types differ only in how their processes are listed, killed and
+/// started.
 macro_rules! node {
     ($make:ty, $pids:expr, $kill:ident, $start:ident) => {
         impl Node for $make {
@@ -71,11 +72,11 @@ node!(
 );
 node!(Peer, Peer::pids, kill, start_again);
 
-/// Five nodes of either make.
+/// A five-node skep or Docker cluster.
 trait Side: IndexMut<usize, Output: Node> {}
 impl<T: IndexMut<usize, Output: Node>> Side for T {}
 
-/// Figures of one side.
+/// The measurements of one cluster.
 #[derive(Default)]
 struct Figures {
     sent_bytes: f64,
@@ -125,7 +126,7 @@ pub(crate) fn measure(report: &mut Report) {
     }
 }
 
-/// What it costs to wait.
+/// Reports the resource use while idle.
 fn idle_rows(report: &mut Report, ours: &Figures, theirs: &Figures) {
     let mut row = |what: &str, unit: &str, of: fn(&Figures) -> f64, budget| {
         report.row(what, unit, of(ours), Some(of(theirs)), budget);
@@ -222,7 +223,7 @@ fn idle(side: &impl Side, figures: &mut Figures) {
     figures.worker_pss = (MANAGERS..all.end).map(memory).sum::<f64>() / WORKERS as f64;
 }
 
-/// The leader's process is killed; until another manager takes a change.
+/// Returns the median time from killing the leader's process until another manager accepts a write.
 fn failover(side: &mut impl Side) -> Duration {
     let mut times = vec![];
     for round in 0..FAILOVERS {
@@ -276,7 +277,7 @@ fn node_id(api: &Api) -> String {
         .to_owned()
 }
 
-/// Running tasks that are not on a node.
+/// Counts the running tasks on nodes other than `node`.
 fn running_but(api: &Api, node: &str) -> usize {
     let tasks = api.tasks("x");
     let elsewhere = tasks.iter().filter(|task| task["NodeID"] != node);

@@ -1,18 +1,18 @@
-//! Two stories of clusters at their full size, of which each run of the tests
-//! tells a smaller one: ten services of ten tasks, where every pair of a network
-//! meets and no name leads where its board knows that nobody is, and 100,000
-//! connections to one service, each of whose tasks gets its share. The first one
-//! has no figures: it passes, or the bench fails.
+//! Runs two cluster tests at full size; the normal test suite runs smaller versions.
+//! - Ten services of ten tasks: every pair of tasks on a network can connect, and no name resolves
+//!   to an address that its node knows to be unused. This yields no measurement, but a failure
+//!   fails the benchmark.
+//! - 100,000 connections to one service: each task must get an even share.
 
 use crate::report::{Budget, Report};
 use skep_tests::{root, run_for};
 use std::process::Command;
 use std::time::Duration;
 
-/// Services on each of two networks, and tasks of each.
+/// Services on each of two networks, and tasks per service.
 const CROWD: &str = "5x10";
 const CONNECTIONS: &str = "100000";
-/// Compiling the tests, and both of them on a machine that others use.
+/// Timeout for compiling and running both tests on a shared machine.
 const TELLING: Duration = Duration::from_secs(1800);
 
 pub(crate) fn measure(report: &mut Report) {

@@ -1,5 +1,5 @@
-//! What reaches the card: counted at a block device of the test's own, because
-//! a process' own counters count whole large folios.
+//! Measures disk writes at a dedicated block device, because per-process counters count entire
+//! large folios.
 
 use crate::api::Api;
 use crate::report::{Budget, Report};
@@ -9,11 +9,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Long enough for every timer and the kernel's own write-back. Seconds.
+/// Length of the idle measurement. Long enough for every timer and for the kernel's writeback.
 const IDLE: Duration = Duration::from_secs(45);
-/// Containers a figure is divided by.
+/// Number of tasks to average over.
 const TASKS: u64 = 20;
-/// A sector of the kernel's statistics. Bytes.
+/// Sector size of the kernel's block statistics, in bytes.
 const SECTOR: f64 = 512.0;
 
 pub(crate) fn measure(report: &mut Report) {
@@ -67,13 +67,13 @@ pub(crate) fn measure(report: &mut Report) {
     );
 }
 
-/// Everything that waits to be written, written.
+/// Waits briefly and flushes all pending writes to disk.
 fn settle(board: &Board) {
     std::thread::sleep(Duration::from_secs(2));
     run(Command::new("sync").arg("-f").arg(board.data())).ok();
 }
 
-/// Bytes the device was given since it was made.
+/// Returns the bytes written to the device since it was created.
 fn written(device: &str) -> f64 {
     let stat = fs::read_to_string(format!("/sys/block/{device}/stat"))
         .expect("the loop device's counters");

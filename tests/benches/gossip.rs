@@ -1,5 +1,5 @@
-//! What a node says and hears of others while nothing happens, and what it keeps
-//! of them, in clusters of several sizes under virtual time.
+//! Measures idle gossip traffic and gossip memory per node, in simulated clusters of several sizes
+//! under virtual time.
 
 use crate::plan::resident_mb;
 use crate::report::{Budget, Report};
@@ -9,20 +9,19 @@ use skep_control::wire::Contact;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// What a packet costs beside what is in it: UDP's, IP's and QUIC's headers and
-/// tag, in bytes.
+/// Per-packet overhead in bytes: the IP, UDP and QUIC headers and the authentication tag.
 const OVERHEAD: usize = 60;
-/// From one node to another, in milliseconds.
+/// One-way latency between nodes, in milliseconds.
 const WAY_MS: u64 = 2;
-/// All know each other by then, and have nothing new to say.
+/// Time after which all nodes know each other and have no updates left to send.
 const SETTLED_MS: u64 = 120_000;
-/// As long as a connection lasts that nobody uses.
+/// Length of the idle measurement, equal to the idle timeout of a connection.
 const IDLE_SECONDS: u64 = 600;
-/// On each node, where memory is measured.
+/// Tasks per node in the memory measurement.
 const TASKS: u64 = 20;
 
 pub(crate) fn measure(report: &mut Report) {
-    // First, and the smaller first: what a process has given back it uses again.
+    // Measure memory first, and the smaller cluster first, because the process reuses freed memory.
     for count in [50, 500] {
         let what = format!("memory of gossip, each of {count} simulated nodes with {TASKS} tasks");
         report.row(&what, "MB", kept(count), None, Budget::None);
@@ -41,19 +40,20 @@ pub(crate) fn measure(report: &mut Report) {
     }
 }
 
-/// Bytes a second of each node, and how many others it talks to.
+/// Returns the average traffic per node in bytes per second, and the average number of peers that a
+/// node sends to.
 fn idle(count: usize) -> (f64, f64) {
     let mut swarm = Swarm::settled(count, &Body::default());
     let before = swarm.bytes;
     swarm.pairs.clear();
     swarm.run(IDLE_SECONDS * 1_000);
-    // Each was sent by one and came to another.
+    // Count each packet for both its sender and its receiver.
     let bytes = 2 * (swarm.bytes - before);
     let each = |all: usize| all as f64 / count as f64;
     (each(bytes) / IDLE_SECONDS as f64, each(swarm.pairs.len()))
 }
 
-/// Megabytes that each node has taken, also what it took only for a while.
+/// Returns the memory per node in megabytes, including temporary allocations.
 fn kept(count: usize) -> f64 {
     let endpoints = (0..TASKS).map(|slot| {
         let id = format!("{slot:0>25}");
@@ -97,17 +97,17 @@ struct Swarm {
     now: Millis,
     nodes: Vec<Node>,
     places: BTreeMap<NodeId, usize>,
-    /// By arrival, and their number.
+    /// Packets in flight, by arrival time and sequence number.
     flying: BTreeMap<(Millis, usize), Packet>,
     wakes: BTreeSet<(Millis, usize)>,
-    /// Who has sent anything to whom.
+    /// The (sender, receiver) pairs that have had any traffic.
     pairs: BTreeSet<(usize, usize)>,
     packets: usize,
-    /// Of all packets so far.
+    /// Total bytes of all packets so far.
     bytes: usize,
 }
 
-/// A signature, for nobody here lies.
+/// Dummy keys that accept every signature, because no simulated node is malicious.
 struct Mark;
 
 impl Keys for Mark {
@@ -123,7 +123,8 @@ impl Keys for Mark {
 }
 
 impl Swarm {
-    /// All say that of themselves, have greeted the first, and know each other.
+    /// Creates `count` nodes that each publish `body` and join through the first, and runs until
+    /// all know each other.
     fn settled(count: usize, body: &Body) -> Self {
         let now = Millis(1_000);
         let nodes = (0..count).map(|n| {
@@ -199,7 +200,7 @@ impl Swarm {
         });
     }
 
-    /// Something happens at a node, and what it says is on its way.
+    /// Runs `act` on node `n`, then schedules its next wake-up and its outgoing packets.
     fn act(&mut self, n: usize, act: impl FnOnce(&mut Gossip, Millis)) {
         let now = self.now;
         let node = &mut self.nodes[n];

@@ -1,7 +1,7 @@
-//! How the agent's CPU time grows: ten times the input may cost 15 times as much.
+//! Measures how the agent's CPU time scales: ten times the input may cost at most 15 times as much.
 //!
-//! The column `peer` holds the cost of the small input. `SKEP_GROWTH=WORD` runs only
-//! the cases whose names contain the word.
+//! The column `peer` holds the cost of the small input. `SKEP_GROWTH=WORD` runs only the cases
+//! whose names contain the word.
 
 use crate::api::Api;
 use crate::memory::ticks;
@@ -12,13 +12,15 @@ use std::process::Command;
 use std::time::Duration;
 
 const GROWTH_MAX: f64 = 15.0;
-/// The small input is measured so often, as the kernel counts in ticks of 10 ms.
+/// Number of runs of the small input to average, because the kernel counts CPU time in 10 ms ticks.
 const SMALL_RUNS: u32 = 3;
 const TICK_MS: f64 = 10.0;
 
-/// A name, the small size, and the work of a given size, which leaves nothing behind.
+/// A case: its name, the small size, and a function that runs a workload of a given size and cleans
+/// up.
 type Case = (&'static str, usize, fn(&Board, &Api, usize));
-/// A list of a service's spec: its JSON pointer, the small size and its nth entry.
+/// A list in a service spec: its JSON pointer, the small size, and a function that returns its nth
+/// entry.
 type List = (&'static str, usize, fn(usize) -> Value);
 
 const CASES: [Case; 6] = [
@@ -188,7 +190,7 @@ fn networks(_: &Board, api: &Api, count: usize) {
 
 /// Runs a service until all its tasks are up, and removes it.
 fn run_service(api: &Api, spec: &Value, replicas: usize) {
-    // Few looks, as each costs the agent time too.
+    // Poll rarely, because each poll costs the agent CPU time too.
     let wait = |what: &str, count: usize, key: &str| {
         api.until(what, |api| {
             std::thread::sleep(Duration::from_millis(500));

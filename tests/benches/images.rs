@@ -1,6 +1,6 @@
-//! Images on their way to nodes: how soon all have one over thin cables, beside
-//! copying it to each by hand and beside a registry, and what moves when one line
-//! of a large one has changed.
+//! Measures image distribution: the time until all nodes have an image over slow links, compared
+//! with manual copying and with a registry, and the bytes transferred after one line of a large
+//! image changes.
 
 use crate::report::{Budget, Report};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -13,16 +13,16 @@ use std::sync::Arc;
 use std::thread::scope;
 use std::time::{Duration, Instant};
 
-/// Nodes that want the image which one has.
+/// Number of nodes that fetch the image from the one that has it.
 const WANTING: usize = 4;
-/// What their cables take, each way.
+/// Link bandwidth in each direction.
 const CABLE: &str = "20mbit";
 const IMAGE: &str = "redis:sample";
 /// Debian packages with some 200 MB of files.
 const PACKAGES: &str = "gcc python3";
 const REGISTRY_PORT: u16 = 5000;
 const COPY_PORT: u16 = 5001;
-/// Nothing here takes so long.
+/// Timeout for any single command.
 const PATIENCE: Duration = Duration::from_secs(1800);
 
 pub(crate) fn measure(report: &mut Report) {
@@ -36,7 +36,7 @@ fn say(board: &Board, client: Client, words: &[&str]) -> Ran {
     ran
 }
 
-/// One image to all nodes, in three ways.
+/// Distributes one image to all nodes by prefetch, by save and load, and from a registry.
 fn spread(report: &mut Report) {
     let mut cluster = Cluster::apart(1 + WANTING);
     let (registry, _serving) = serve_registry(cluster[0].lan());
@@ -87,7 +87,7 @@ fn spread(report: &mut Report) {
     megabytes(report, what, sent, sent_by_hand);
 }
 
-/// Debian's, on a board of its own.
+/// Starts Debian's `docker-registry` on a separate node.
 fn serve_registry(lan: &Arc<Lan>) -> (Board, Beside) {
     let board = Board::prepare(lan, "registry");
     let folder = board.folder();
@@ -106,20 +106,20 @@ fn serve_registry(lan: &Arc<Lan>) -> (Board, Beside) {
     (board, serving)
 }
 
-/// From now on no cable of these boards takes more than [`CABLE`].
+/// Limits the links of these nodes to [`CABLE`] in both directions.
 fn narrow(boards: &[&Board]) {
     let shape = format!("root tbf rate {CABLE} burst 64kb latency 200ms");
     for board in boards {
         let own = format!("tc qdisc replace dev eth0 {shape}");
         board.run(&["sh", "-ec", &own]).ok();
     }
-    // What boards hear goes out of the street's ends of their cables.
+    // Limit inbound traffic on the LAN side of each veth pair.
     let ends = "$(ip -o link show type veth | cut -d: -f2 | cut -d@ -f1)";
     let street = format!("for end in {ends}; do tc qdisc replace dev $end {shape}; done");
     boards[0].lan().run(&["sh", "-ec", &street]).ok();
 }
 
-/// `docker save | ssh BOARD docker load`, but for what ssh costs.
+/// Equivalent of `docker save | ssh NODE docker load`, without the overhead of ssh.
 fn copy(from: &Board, to: &Board) {
     let there = SocketAddr::new(to.address(), COPY_PORT);
     let listener = standing_at(to, || TcpListener::bind(there)).expect("it listens");
@@ -139,7 +139,7 @@ fn copy(from: &Board, to: &Board) {
     });
 }
 
-/// Does something from a board's place in the network.
+/// Runs `work` in a node's network namespace.
 fn standing_at<T: Send>(board: &Board, work: impl FnOnce() -> T + Send) -> T {
     let place = File::open(format!("/proc/{}/ns/net", board.agent_pid()));
     let place = place.expect("its agent runs");
@@ -153,8 +153,8 @@ fn standing_at<T: Send>(board: &Board, work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// A large image, whole and then with another line in one of its files: to a
-/// node, and in a bundle.
+/// Measures the size of a large image and of a version with one changed line: sent to a node, in a
+/// bundle, and on disk.
 fn change(report: &mut Report) {
     let mut cluster = Cluster::of(1, 1);
     cluster[1].stop_agent();
@@ -173,7 +173,7 @@ fn change(report: &mut Report) {
         "mkdir tree && \"$0/cross/debian\" \"$(dpkg --print-architecture)\" {PACKAGES} >tree.tar \
          && tar -C tree -xf tree.tar --exclude='./dev/*' && rm tree.tar"
     ));
-    // A version, and its bundle: every other one builds on the one before.
+    // Builds a version and its bundle. Each even version's bundle is based on the previous one.
     let make = |version: usize, tar: &str| {
         let (image, stack) = (format!("large:{version}"), path("stack.yml"));
         sh(&format!(
@@ -212,7 +212,7 @@ fn change(report: &mut Report) {
     megabytes(report, what, both[1] - one[1], one[1]);
 }
 
-/// Bytes that a board's data take.
+/// Returns the disk usage of a node's data directory in bytes.
 fn stored(board: &Board) -> u64 {
     let told = board.run(&["du", "-sB1", &board.data().to_string_lossy()]);
     let bytes = told.ok().split('\t').next();

@@ -1,8 +1,8 @@
-//! What skep costs and how fast it is: each figure beside its budget and, where
-//! there is one, beside the peer's in the same run (dockerd, runc, crun).
+//! Benchmarks of skep's speed and resource use. Each result is shown with its budget and, where
+//! applicable, with the result of a peer (dockerd, runc, crun) from the same run.
 //!
-//! `tests/bench [GROUP...]` runs it. Nothing here asserts a time: two shared
-//! cores are no place for that. Whoever reads decides by the ratios.
+//! Run them with `tests/bench [GROUP...]`. No timing is asserted, because timings on two shared
+//! cores are too noisy. Judge the results by their ratios.
 
 mod api;
 mod cluster;
@@ -22,7 +22,7 @@ mod start;
 
 use report::Report;
 
-/// A group of figures that share their preparation.
+/// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
 const GROUPS: [Group; 13] = [

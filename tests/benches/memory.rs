@@ -6,13 +6,12 @@ use skep_tests::Board;
 use std::fs;
 use std::time::Duration;
 
-/// After a minute an agent lets go of what only its beginning needed. Code
-/// that is not in use is mapped no more then; the page cache keeps it as long
-/// as nobody else wants the memory.
+/// Time to wait before measuring. After one minute, the agent releases what it needed only for
+/// startup and unmaps unused code, which stays in the page cache until the memory is needed.
 const SETTLED: Duration = Duration::from_secs(65);
-/// Long enough for timers to show. Seconds.
+/// Length of the idle measurement. Long enough for timers to fire.
 const IDLE: Duration = Duration::from_secs(20);
-/// The kernel's clock ticks a second, as in /proc/PID/stat.
+/// Kernel clock ticks per second, the unit of /proc/PID/stat.
 const TICKS: f64 = 100.0;
 
 pub(crate) fn measure(report: &mut Report) {
@@ -64,7 +63,7 @@ pub(crate) fn measure(report: &mut Report) {
     );
 }
 
-/// Proportional set size in MiB.
+/// Returns a process's proportional set size in MiB.
 pub(crate) fn pss(pid: u32) -> f64 {
     let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
     let line = rollup.lines().find_map(|line| line.strip_prefix("Pss:"));
@@ -72,7 +71,7 @@ pub(crate) fn pss(pid: u32) -> f64 {
     kib.expect("a process that lives says what it takes") / 1024.0
 }
 
-/// CPU time used so far, in ticks.
+/// Returns a process's CPU time so far, in ticks.
 pub(crate) fn ticks(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let after = stat.rsplit(')').next().unwrap_or_default();
@@ -83,8 +82,8 @@ pub(crate) fn ticks(pid: u32) -> f64 {
     fields.get(11).unwrap_or(&0.0) + fields.get(12).unwrap_or(&0.0)
 }
 
-/// Bytes that it has had written to disks so far. The kernel counts whole pages,
-/// so rather too many: `flash` counts at the device, for skep alone.
+/// Returns the bytes that a process has written to disk so far. The kernel counts entire pages, so
+/// this overestimates. `flash` measures at the device instead, but only for skep.
 pub(crate) fn written(pid: u32) -> f64 {
     let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     let line = io
@@ -93,7 +92,7 @@ pub(crate) fn written(pid: u32) -> f64 {
     line.and_then(|bytes| bytes.parse().ok()).unwrap_or(0.0)
 }
 
-/// The board's shims: a shim's command line ends with its container's id.
+/// Returns the PIDs of the node's shims, identified by the container ID on their command line.
 fn shims(board: &Board) -> Vec<u32> {
     let ids = board.docker(&["ps", "-q", "--no-trunc"]);
     let ids = ids.lines();

@@ -1,7 +1,6 @@
-//! The network between containers: overlays beside a tunnel made by hand
-//! between the same two, encrypted ones beside plain ones, virtual addresses and
-//! published ports beside the straight way, names, and the time until a node
-//! knows a thousand others.
+//! Network benchmarks: the overlay against a manual VXLAN tunnel between the same containers,
+//! encrypted against plain overlays, VIPs and published ports against direct connections, DNS, and
+//! the time to program thousands of endpoints.
 
 use crate::report::{Budget, Report};
 use serde_json::Value;
@@ -10,17 +9,16 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
-/// Each way is measured so often, in turn with the others, so that all see the
-/// same machine.
+/// Number of measurements per path. The paths alternate, so that all see the same machine load.
 const ROUNDS: usize = 5;
-/// One measurement. Seconds.
+/// Duration of one measurement, in seconds.
 const SECONDS: &str = "2";
-/// The tunnel by hand: its number, and where its ends are.
+/// The container addresses at both ends of the manual tunnel.
 const BY_HAND: [&str; 2] = ["192.168.77.1", "192.168.77.2"];
-/// Compiling the agent's tests takes so long at most.
+/// Timeout for compiling and running the agent's tests.
 const COMPILING: Duration = Duration::from_secs(1200);
 
-/// A client's place, and the address that it sends to.
+/// A path to measure: where the client runs, and its destination.
 struct Way<'a> {
     client: Place<'a>,
     to: IpAddr,
@@ -62,8 +60,8 @@ pub(crate) fn measure(report: &mut Report) {
     endpoints(report);
 }
 
-/// A network, and who talks over it: a service of one task on each board, by
-/// its name and its published port.
+/// Creates an overlay network and two single-task services on it, one per node. `services` gives
+/// each one's name and port flag.
 fn pair(cluster: &Cluster, network: &[&str], services: [(&str, &str); 2]) -> [Task; 2] {
     let create = ["network", "create", "-d", "overlay"];
     cluster[0].docker(&[&create, network].concat()).ok();
@@ -82,8 +80,8 @@ fn pair(cluster: &Cluster, network: &[&str], services: [(&str, &str); 2]) -> [Ta
     })
 }
 
-/// What `ip` makes of the same two namespaces and the same two boards: a tunnel
-/// with a bridge at either end, as containers need it.
+/// Connects the two tasks with a tunnel built with `ip`: VXLAN with a bridge at each end, as
+/// containers need.
 fn by_hand(cluster: &Cluster, tasks: &[Task; 2]) {
     for (at, task) in tasks.iter().enumerate() {
         let (own, other) = (cluster[at].address(), cluster[1 - at].address());
@@ -106,7 +104,7 @@ fn throughput(report: &mut Report, cluster: &Cluster, open: &[Task; 2], secret: 
     let ([client, server], [whisperer, confidant]) = (open, secret);
     let listen = ["iperf3", "-s"];
     let servers = [server.command(&listen), confidant.command(&listen), {
-        // On the board itself, where the published port is not in the way.
+        // Listen on the node itself, on a port that does not conflict with the published one.
         let mut command = Command::new("nsenter");
         command.args(["-n", "-t", &cluster[1].agent_pid().to_string()]);
         command.args(["iperf3", "-s", "-p", "5301"]);
@@ -154,7 +152,7 @@ fn gigabits(way: &Way<'_>) -> f64 {
     let (to, port) = (way.to.to_string(), way.port.to_string());
     let words = ["iperf3", "-J", "-c", &to, "-p", &port, "-t", SECONDS];
     let told = until("a measurement is made", || {
-        // The server takes one at a time.
+        // Retry, because the server accepts one client at a time.
         let ran = run(&mut way.client.command(&words));
         (ran.code == 0).then_some(ran.out)
     });
@@ -184,7 +182,7 @@ fn names(report: &mut Report, cluster: &Cluster, client: &Task) {
         None,
         Budget::None,
     );
-    // One container's part of the core that all have together.
+    // This is one container's share of the single core that serves all containers.
     let rate = figure(&many, "Queries per second:");
     report.row(
         "names answered to one container",
@@ -195,7 +193,8 @@ fn names(report: &mut Report, cluster: &Cluster, client: &Task) {
     );
 }
 
-/// The agent's own tests tell it: a thousand containers are not to be had here.
+/// Takes the timings from the agent's own tests, because this machine cannot run a thousand
+/// containers.
 fn endpoints(report: &mut Report) {
     let mut command = Command::new("cargo");
     let words = ["test", "--locked", "-p", "skep", "--", "--nocapture"];
@@ -221,7 +220,7 @@ fn endpoints(report: &mut Report) {
     }
 }
 
-/// As Rust prints one: `12.5ms`.
+/// Parses a duration in Rust's debug format, such as `12.5ms`.
 fn duration(text: &str) -> Option<Duration> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
     let (number, unit) = text.split_at(end);

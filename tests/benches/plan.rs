@@ -1,5 +1,5 @@
-//! Planning for 5,000 nodes and 100,000 tasks: the leader's tables and the planner,
-//! and nodes that do what they are told at once.
+//! Benchmarks the leader's cluster state and planner with 5,000 nodes and 100,000 tasks. The
+//! simulated nodes run their assignments immediately.
 
 use crate::report::{Budget, Report};
 use skep_control::model::{
@@ -87,7 +87,7 @@ fn node(number: usize) -> NodeId {
     NodeId(format!("{number:0>25}"))
 }
 
-/// What a leader knows.
+/// The leader's state and planner.
 struct Leader {
     state: State,
     seen: BTreeMap<AssignmentId, Seen>,
@@ -166,8 +166,8 @@ impl Leader {
         ]);
     }
 
-    /// Plans and applies until there is nothing to plan; the planner's own
-    /// rests take no processor time.
+    /// Plans and applies changes until none are left. The planner's delays are skipped by advancing
+    /// the clock.
     fn settle(&mut self) {
         loop {
             let leader = node(1);
@@ -191,7 +191,7 @@ impl Leader {
         }
     }
 
-    /// Every node runs what it was told, and says so.
+    /// Reports every assignment as running.
     fn obey(&mut self) {
         let all: Vec<Assignment> = self.state.assignments().cloned().collect();
         for assignment in &all {
@@ -217,14 +217,14 @@ impl Leader {
     }
 }
 
-/// Processor time, which others on the machine do not lengthen.
+/// Returns the CPU time that `what` uses, which other load on the machine does not affect.
 pub(crate) fn timed(what: impl FnOnce()) -> Duration {
     let before = busy();
     what();
     busy().saturating_sub(before)
 }
 
-/// What this thread has used of a processor.
+/// Returns this thread's CPU time so far.
 fn busy() -> Duration {
     let stat = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = stat.split(' ').next().and_then(|word| word.parse().ok());

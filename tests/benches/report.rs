@@ -1,28 +1,28 @@
-//! The table at the end.
+//! The table of benchmark results.
 
 use std::time::Duration;
 
-/// Figures in the order they were taken.
+/// The results, in the order they were measured.
 #[derive(Default)]
 pub(crate) struct Report {
     rows: Vec<[String; 6]>,
 }
 
-/// Whether a budget holds, when it is a figure of one run.
+/// The limit that a result should meet.
 #[derive(Clone, Copy)]
 pub(crate) enum Budget {
-    /// In the figure's own unit.
+    /// An upper limit in the result's own unit.
     AtMost(f64),
-    /// Times the peer's figure, at most.
+    /// An upper limit as a multiple of the peer's result.
     TimesPeer(f64),
-    /// Times the peer's figure, at least.
+    /// A lower limit as a multiple of the peer's result.
     AtLeastTimesPeer(f64),
-    /// No budget: for comparison.
+    /// No limit. The result is only for comparison.
     None,
 }
 
 impl Report {
-    /// Adds a figure in `unit`, with the peer's if there is one.
+    /// Adds a result in `unit`, with the peer's result if there is one.
     pub(crate) fn row(
         &mut self,
         what: &str,
@@ -59,7 +59,7 @@ impl Report {
         self.rows.push(row);
     }
 
-    /// The same for times, in milliseconds.
+    /// Adds a duration, in milliseconds.
     pub(crate) fn time(
         &mut self,
         what: &str,
@@ -71,7 +71,7 @@ impl Report {
         self.row(what, "ms", ms(ours), peer.map(ms), budget);
     }
 
-    /// Prints all of it.
+    /// Prints the table.
     pub(crate) fn print(&self) {
         let head = ["what", "skep", "peer", "ratio", "budget", ""].map(str::to_owned);
         let mut widths = [0; 6];
@@ -91,7 +91,6 @@ impl Report {
     }
 }
 
-/// The middle of some times.
 pub(crate) fn median(mut times: Vec<Duration>) -> Duration {
     times.sort();
     times.get(times.len() / 2).copied().unwrap_or_default()

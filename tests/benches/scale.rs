@@ -1,5 +1,5 @@
-//! The whole engine with 5,000 nodes and 100,000 tasks: one that leads, and
-//! nodes that do what they are told at once and report it.
+//! Benchmarks the complete engine with 5,000 nodes and 100,000 tasks: one leader, and simulated
+//! nodes that run their assignments immediately and report them.
 
 use crate::plan::{resident_mb, timed};
 use crate::report::{Budget, Report};
@@ -8,7 +8,7 @@ use skep_tests::Crowd;
 const NODES: usize = 5_000;
 const SERVICES: usize = 100;
 const REPLICAS: u64 = 1_000;
-/// Steps that a figure is the mean of.
+/// Number of steps to average over.
 const STEPS: u32 = 200;
 
 pub(crate) fn measure(report: &mut Report) {

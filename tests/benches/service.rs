@@ -1,4 +1,4 @@
-//! Services: skep against Swarm on Debian's dockerd.
+//! Compares service operations in skep and in Swarm on Debian's dockerd.
 
 use crate::api::Api;
 use crate::report::{Budget, Report, median};
@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 const ROUNDS: usize = 7;
 const REPLICAS: u64 = 50;
 
-/// Medians of one side.
+/// The times measured for one daemon. All but `scaled` are medians.
 struct Times {
-    /// A container without a service.
+    /// Time to create and start a standalone container.
     started: Duration,
     created: Duration,
     replaced: Duration,
@@ -92,7 +92,8 @@ fn times(api: &Api) -> Times {
     }
 }
 
-/// Starts a container as a service's are, and removes it.
+/// Starts and removes a container like those of the services. Returns the time to create and start
+/// it.
 fn start_one(api: &Api, name: &str) -> Duration {
     let body = json!({"Image": "busybox:latest", "Entrypoint": ["sleep"], "Cmd": ["1d"]});
     let path = format!("/v1.41/containers/{name}");

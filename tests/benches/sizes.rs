@@ -1,9 +1,9 @@
-//! What a board has to store.
+//! Measures the size of the binaries that a node must store.
 
 use crate::report::{Budget, Report};
 use std::fs;
 
-/// dockerd's set as Debian packages it.
+/// The equivalent binaries of Debian's Docker packages.
 const PEER: [&str; 5] = [
     "/usr/sbin/dockerd",
     "/usr/bin/containerd",

@@ -1,13 +1,17 @@
-//! From the wish for a container to its process: skep against bare runtimes.
+//! Measures the time from a container create request to its running process, compared with bare
+//! runtimes.
 //!
-//! With cgroup v1 it depends on the kernel whether the budget of 1.5 times crun holds:
-//! 1.1 times were measured on Linux 7.3, and 2.4 on 6.18. Of a start's 28 ms there,
-//! traced on a quiet machine, 10 were one move into a v1 hierarchy (the kernel
-//! lets a grace period pass; it now passes while files are prepared, and 0 to
-//! 5 are left), 4.4 the process's 25 mounts, 2.0 their lookup beneath the root,
-//! 2.0 the maker between shim and process, 1.7 the creation. crun's 12 ms have
-//! one cgroup without controllers, no record, no log and nobody who stays to
-//! watch. Where there is only cgroup v2, neither side has the first of these.
+//! With cgroup v1, the budget of 1.5 times crun depends on the kernel: the ratio was 1.1 on Linux
+//! 7.3 and 2.4 on 6.18. A trace on an idle machine with 6.18 split a 28 ms start as follows:
+//! - 10 ms for one move into a v1 hierarchy, where the kernel waits for a grace period. The wait
+//!   now overlaps with preparing files, which leaves 0 to 5 ms. With only cgroup v2, neither side
+//!   has this cost.
+//! - 4.4 ms for the process's 25 mounts, and 2.0 ms for looking them up beneath the root.
+//! - 2.0 ms for the intermediate process between the shim and the container.
+//! - 1.7 ms for creating the container.
+//!
+//! crun's 12 ms include only one cgroup without controllers, and no container record, log or
+//! monitoring process.
 
 use crate::api::Api;
 use crate::report::{Budget, Report, median};
@@ -18,14 +22,14 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Containers a round; a round's figure is their mean.
+/// Containers per round. A round's result is their mean.
 const BATCH: u32 = 10;
-/// Rounds, in turn with the peers', so that all see the same machine.
+/// Number of rounds. skep and the peers alternate, so that all see the same machine load.
 const ROUNDS: usize = 7;
 
 pub(crate) fn measure(report: &mut Report) {
     let mut board = Board::prepare(&Arc::new(Lan::new()), "bench");
-    // What a reboot ends is in memory on a real node; so is the peers' /run.
+    // On a real node the run directory is a tmpfs, as is the peers' /run.
     run(Command::new("mount")
         .args(["-t", "tmpfs", "none"])
         .arg(board.run_dir()))
@@ -65,7 +69,7 @@ pub(crate) fn measure(report: &mut Report) {
     );
 }
 
-/// Mean times of one container: until it runs, and until its end is known.
+/// Returns the mean times until a container runs and until its exit is reported.
 fn ours(api: &Api, round: usize) -> (Duration, Duration) {
     let (mut running, mut whole) = (Duration::ZERO, Duration::ZERO);
     for number in 0..BATCH {
@@ -87,10 +91,10 @@ fn ours(api: &Api, round: usize) -> (Duration, Duration) {
     (running / BATCH, whole / BATCH)
 }
 
-/// Mean time of `RUNTIME run` of the same command. crun 1.8 refuses the hybrid
-/// cgroup layout: it runs where only cgroup v2 is seen. There it has a cgroup
-/// in one hierarchy without controllers, where skep and runc have one in each
-/// of some ten and set limits and devices: this flatters it.
+/// Returns the mean time of `RUNTIME run` for the same command. crun 1.8 rejects the hybrid cgroup
+/// layout, so it runs with only cgroup v2 mounted. This favours crun: it creates one cgroup without
+/// controllers, while skep and runc create one in each of about ten hierarchies and configure
+/// limits and devices.
 fn theirs(bundle: &Path, runtime: &str, command: &str) -> Duration {
     let mount = if runtime == "crun" {
         "mount -t cgroup2 none /sys/fs/cgroup && "
@@ -109,7 +113,7 @@ fn theirs(bundle: &Path, runtime: &str, command: &str) -> Duration {
     Duration::from_nanos(nanos) / BATCH
 }
 
-/// An OCI bundle with the sample's files and runc's own default settings.
+/// Creates an OCI bundle with the sample image's files and runc's default settings.
 fn bundle(board: &Board) -> PathBuf {
     let bundle = board.folder().join("bundle");
     let rootfs = bundle.join("rootfs");

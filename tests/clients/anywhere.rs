@@ -1,14 +1,14 @@
-//! Any node answers: the swarm's requests asked on a worker, and what is done
-//! to a task from a node that does not run it.
+//! Tests that any node serves the API: swarm requests sent to a worker, and container operations on
+//! a task that runs on another node.
 
 use serde_json::json;
 use skep_tests::{Board, Client, Cluster, Ran, until};
 
-/// Writes a line to each of its streams, then more when it is told to.
+/// Script that writes one line each to stdout and stderr, and another on each SIGUSR1.
 const TALKER: &str = "echo out-$HOSTNAME; echo err-$HOSTNAME >&2; \
      trap 'echo told' USR1; trap exit TERM; while :; do sleep 0.1; done";
 
-/// A manager (0) and a worker (1) with one task each.
+/// Starts a manager (0) and a worker (1) with one task each.
 fn cluster() -> Cluster {
     let cluster = Cluster::of(1, 1);
     cluster.load("busybox");
@@ -27,13 +27,13 @@ fn cluster() -> Cluster {
         "-c",
         TALKER,
     ];
-    // Asked on the worker.
+    // Send the request to the worker.
     cluster[1].docker(&create).ok();
     assert_eq!(cluster.settled(1, "talk", 2, &[]), [0, 1]);
     cluster
 }
 
-/// The short name of the task on a board: `talk.1` or `talk.2`.
+/// Returns the short name of the task on a node: `talk.1` or `talk.2`.
 fn task_on(cluster: &Cluster, number: usize) -> String {
     let name = cluster[number].hostname();
     let filter = format!("node={name}");
@@ -50,7 +50,7 @@ fn task_on(cluster: &Cluster, number: usize) -> String {
 }
 
 #[test]
-fn a_worker_answers_for_the_swarm() {
+fn a_worker_serves_swarm_api_requests() {
     let cluster = cluster();
     let (one, two) = (&cluster[0], &cluster[1]);
     let told = |board: &Board, words: &[&str]| board.docker(words).ok().to_owned();
@@ -96,7 +96,7 @@ fn a_worker_answers_for_the_swarm() {
     assert_eq!(told(one, &["service", "ls", "-q"]), "");
 }
 
-/// A worker's own and the swarm's, in one list.
+/// Checks that a worker lists both its local networks and the swarm's.
 fn networks_are_both_kinds(one: &Board, two: &Board) {
     two.docker(&["network", "create", "-d", "overlay", "wide"])
         .ok();
@@ -122,7 +122,7 @@ fn networks_are_both_kinds(one: &Board, two: &Board) {
 }
 
 #[test]
-fn a_task_is_reached_from_the_other_node() {
+fn container_commands_work_on_a_task_of_another_node() {
     let cluster = cluster();
     for (here, there) in [(0, 1), (1, 0)] {
         for client in Client::BOTH {
@@ -207,7 +207,7 @@ fn files_come_and_go(board: &Board, client: Client, name: &str) {
 }
 
 #[test]
-fn logs_are_of_all_nodes_and_name_what_is_missing() {
+fn service_logs_cover_all_nodes_and_name_unavailable_ones() {
     let mut cluster = cluster();
     for from in [0, 1] {
         for client in Client::BOTH {
@@ -266,7 +266,7 @@ fn sorted<'a>(ran: &'a Ran, part: impl Fn(&'a str) -> &'a str) -> Vec<&'a str> {
 }
 
 #[test]
-fn the_swarms_events_are_seen_on_a_worker() {
+fn swarm_events_are_visible_on_a_worker() {
     let cluster = Cluster::of(1, 1);
     let two = &cluster[1];
     let since = two.run(&["date", "+%s"]).ok().to_owned();
