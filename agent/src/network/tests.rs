@@ -1,9 +1,8 @@
-//! The whole of it against a real kernel, in network namespaces of the test's
-//! own. Needs root; says so and passes where there is none.
+//! Tests of the network module against a real kernel. They need root and fail without it.
 //!
-//! Each test is a thread that enters a namespace of its own: the node. Its
-//! streets (clients outside) are further namespaces. Everything goes with the
-//! threads and the temporary folder, also when a test panics.
+//! Each test runs on a thread in its own network namespace, which acts as the node. External
+//! clients live in further namespaces. Everything is removed with the threads and the temporary
+//! directory, even if a test panics.
 
 mod apart;
 mod balance;
@@ -34,10 +33,10 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Longest that a test's socket waits.
+/// The timeout for socket operations in tests.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A node in a namespace of its own; the calling thread is in it.
+/// A test node in its own namespace, which the calling thread has entered.
 struct Lab {
     dir: PathBuf,
     core: Option<Core>,
@@ -63,7 +62,7 @@ impl Lab {
         self.core.as_mut().unwrap()
     }
 
-    /// The agent dies and another one starts.
+    /// Simulates an agent crash and restart.
     fn restart(&mut self, live: &[Live]) {
         drop(self.core.take());
         let mut core = Self::open_core(&self.dir);
@@ -97,7 +96,8 @@ impl Lab {
         self.core().create(spec, WallTime::default()).unwrap().0
     }
 
-    /// What the node's namespace has, names and addresses only: indices grow.
+    /// Returns the link names and addresses in the node's namespace. Omits link indexes, which keep
+    /// growing.
     fn kernel(&self) -> (Vec<String>, Vec<String>) {
         let Found { links, addresses } = Links::open().unwrap().found().unwrap();
         let mut names: Vec<String> = links.into_iter().map(|link| link.name).collect();
@@ -107,8 +107,7 @@ impl Lab {
         (names, addresses)
     }
 
-    /// A machine beside the node, on a wire of its own: 192.0.2.2, the node is
-    /// 192.0.2.1.
+    /// Creates an external host at 192.0.2.2, on a separate link to the node at 192.0.2.1.
     fn neighbour(&mut self) -> PathBuf {
         let path = Folder::open(&self.dir.join("street")).unwrap();
         let path = path.make("neighbour").unwrap();
@@ -183,7 +182,8 @@ fn lab(test: impl FnOnce(&mut Lab) + Send) {
     }
 }
 
-/// Makes the calling thread, which ends with its test, a node of its own.
+/// Moves the calling thread, which ends with its test, into a new namespace and sets up a node
+/// there.
 fn enter() -> Lab {
     // SAFETY: this thread was made for the test and ends with it.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.unwrap();
@@ -222,7 +222,7 @@ fn binding(host_ip: &str, host_port: u16) -> Vec<PortBinding> {
     }]
 }
 
-/// A server in a namespace that tells each client its address, and its name.
+/// Starts a TCP server in a namespace that replies with `name` and the client's address.
 fn serve(netns: &Path, name: &'static str, port: u16) {
     let listener = within(netns, || Ok(TcpListener::bind(("0.0.0.0", port))?)).unwrap();
     std::thread::spawn(move || {
@@ -282,7 +282,7 @@ fn resolve(netns: &Path, name: &str) -> (u8, Vec<IpAddr>) {
 }
 
 #[test]
-fn two_containers_talk_and_leave_nothing_behind() {
+fn two_containers_communicate_and_detach_leaves_nothing() {
     lab(|lab| {
         let before = lab.kernel();
         assert!(before.0.contains(&"skep0".to_owned()), "{before:?}");
@@ -309,7 +309,7 @@ fn two_containers_talk_and_leave_nothing_behind() {
 }
 
 #[test]
-fn a_published_port_keeps_its_clients_address() {
+fn published_port_preserves_the_client_address() {
     lab(|lab| {
         let neighbour = lab.neighbour();
         lab.network("front", |_| {});
@@ -370,7 +370,7 @@ fn a_published_port_keeps_its_clients_address() {
 }
 
 #[test]
-fn taken_ports_and_failed_starts_leave_nothing() {
+fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
     lab(|lab| {
         let (first, _) = lab.attach_with("first", "bridge", |attach| {
             attach.ports.insert("80/tcp".into(), binding("", 8000));
@@ -417,7 +417,7 @@ fn taken_ports_and_failed_starts_leave_nothing() {
 }
 
 #[test]
-fn names_follow_containers_and_services() {
+fn dns_follows_container_and_service_changes() {
     lab(|lab| {
         let id = lab.network("front", |_| {});
         let (one, one_ns) = lab.attach_with("one", "front", |attach| {
@@ -546,7 +546,7 @@ fn a_services_port_is_balanced_over_live_backends() {
 }
 
 #[test]
-fn a_restarted_agent_changes_nothing_that_is_right() {
+fn restarted_agent_leaves_correct_state_unchanged() {
     lab(|lab| {
         let neighbour = lab.neighbour();
         lab.network("front", |_| {});
@@ -571,7 +571,7 @@ fn a_restarted_agent_changes_nothing_that_is_right() {
         assert!(TcpListener::bind("0.0.0.0:8000").is_err(), "held again");
         let (next, _) = lab.attach("next", "front");
         assert!(address(&next.sandbox, "front") > address(&web.sandbox, "front"));
-        // A bridge that someone removed is made again, and its ports with it.
+        // A deleted bridge is recreated, and its ports are reattached.
         let bridge = super::shape::shape(lab.core().catalog.find("front").unwrap()).bridge;
         let remove = Operation::Remove { name: bridge };
         Links::open().unwrap().apply(&[remove]).unwrap();
@@ -584,7 +584,7 @@ fn a_restarted_agent_changes_nothing_that_is_right() {
 }
 
 #[test]
-fn internal_networks_and_isolated_containers_keep_to_themselves() {
+fn internal_networks_and_disabled_icc_block_traffic() {
     lab(|lab| {
         let neighbour = lab.neighbour();
         serve(&neighbour, "outside", 80);
@@ -609,7 +609,7 @@ fn internal_networks_and_isolated_containers_keep_to_themselves() {
 }
 
 #[test]
-fn a_wished_resolver_is_asked_by_the_container_itself() {
+fn custom_dns_server_is_queried_from_the_container_namespace() {
     lab(|lab| {
         lab.network("inner", |spec| spec.internal = true);
         let (server, server_ns) = lab.attach("server", "inner");
@@ -622,7 +622,7 @@ fn a_wished_resolver_is_asked_by_the_container_itself() {
         let asked = std::thread::spawn(move || {
             let mut bytes = [0; 512];
             let (length, from) = socket.recv_from(&mut bytes).unwrap();
-            // The question as an answer: the name is there, without an address.
+            // Echo the query as a response: the name exists but has no address.
             bytes[2] |= 0x80;
             socket.send_to(&bytes[..length], from).unwrap();
             from.ip()
@@ -633,7 +633,7 @@ fn a_wished_resolver_is_asked_by_the_container_itself() {
 }
 
 #[test]
-fn a_running_container_joins_and_leaves_networks() {
+fn running_container_connects_to_and_disconnects_from_networks() {
     lab(|lab| {
         lab.network("front", |_| {});
         lab.network("back", |spec| {
@@ -665,7 +665,7 @@ fn a_running_container_joins_and_leaves_networks() {
             refused.contains("network back has active endpoints"),
             "{refused}"
         );
-        // The default route moves on when its network goes.
+        // The default route moves to another network when its own is disconnected.
         lab.core().disconnect("front", &container).unwrap();
         let left = lab.core().disconnect("front", &container).unwrap_err();
         assert!(
@@ -688,7 +688,7 @@ fn a_running_container_joins_and_leaves_networks() {
 }
 
 #[test]
-fn ipv6_is_there_when_asked_for() {
+fn ipv6_works_when_enabled() {
     lab(|lab| {
         let id = lab.network("six", |spec| {
             spec.enable_ipv6 = Some(true);
@@ -714,7 +714,7 @@ fn ipv6_is_there_when_asked_for() {
 }
 
 #[test]
-fn forwarding_that_somebody_turned_off_is_on_again() {
+fn repair_re_enables_ip_forwarding() {
     lab(|lab| {
         let path = "/proc/sys/net/ipv4/ip_forward";
         std::fs::write(path, "0").unwrap();
@@ -724,7 +724,7 @@ fn forwarding_that_somebody_turned_off_is_on_again() {
 }
 
 #[test]
-fn a_setting_is_raised_and_never_lowered() {
+fn sysctl_is_raised_and_never_lowered() {
     lab(|_| {
         let path = "net/ipv4/ip_default_ttl";
         for (least, wanted) in [(10, "64\n"), (70, "70\n"), (64, "70\n")] {
@@ -736,7 +736,7 @@ fn a_setting_is_raised_and_never_lowered() {
 }
 
 #[test]
-fn modes_host_none_and_container_share_what_they_say() {
+fn host_none_and_container_modes_use_the_right_namespace() {
     lab(|lab| {
         let host = lab.core().attach(wish("host", "host")).unwrap();
         assert_eq!(host.netns, None);

@@ -1,10 +1,11 @@
-//! What a container must not reach, however it tries.
+//! Tests of isolation between networks.
 
 use super::overlay::*;
 use super::*;
 use skep_control::routes::mac_of;
 
-/// A frame of the network `inner` in VXLAN (RFC 7348): a datagram for 10.0.3.6, port 9.
+/// Returns a VXLAN packet (RFC 7348) for the network `inner`, with a UDP datagram for 10.0.3.6,
+/// port 9.
 fn forged_frame() -> Vec<u8> {
     let mut packet = vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0x60, 0xc3];
     packet.extend([10, 0, 3, 9, 10, 0, 3, 6, 0, 9, 0, 9, 0, 8, 0, 0]);
@@ -13,7 +14,7 @@ fn forged_frame() -> Vec<u8> {
 }
 
 #[test]
-fn no_container_puts_frames_on_another_network_and_none_leaves_an_internal_one() {
+fn containers_cannot_inject_vxlan_frames_or_leave_an_internal_network() {
     two_nodes(1500, |one, two| {
         tells(one, "one", front_and_back(V4));
         tells(two, "two", front_and_back(V4));

@@ -1,4 +1,4 @@
-//! Names and virtual addresses, in real namespaces and with given routes.
+//! Tests of service names and VIPs, in real namespaces with hand-built routes.
 
 use super::*;
 use crate::network::nft::Firewall;
@@ -36,8 +36,8 @@ fn addresses(live: &Live) -> Vec<Address> {
     all
 }
 
-/// `web` at its virtual addresses, with these tasks; `alive` are on the
-/// network too.
+/// Returns routes for the service `web` with these tasks. `alive` lists the containers that the
+/// cluster knows on the network.
 fn routes(network: &str, tasks: &[&Live], alive: &[&Live], is_dnsrr: bool) -> Routes {
     let mut backends = Vec::new();
     for (slot, live) in (1..).zip(tasks) {
@@ -86,7 +86,7 @@ fn routes(network: &str, tasks: &[&Live], alive: &[&Live], is_dnsrr: bool) -> Ro
     }
 }
 
-/// Answers each datagram with a name.
+/// Starts a UDP server that replies to each datagram with `name`.
 fn serve_udp(netns: &Path, name: &'static str, port: u16) {
     let socket = within(netns, || Ok(UdpSocket::bind(("0.0.0.0", port))?)).unwrap();
     std::thread::spawn(move || {
@@ -114,11 +114,11 @@ fn udp_to(netns: &Path, server: (IpAddr, u16)) -> UdpSocket {
     .unwrap()
 }
 
-/// One echo of ICMP.
+/// Sends one ICMP echo request and returns whether it was answered.
 fn ping(netns: &Path, to: IpAddr) -> bool {
     let answered = within(netns, || {
         crate::network::sysctl::set("net/ipv4/ping_group_range", "0 0")?;
-        // SAFETY: a new socket, owned by what is made of it.
+        // SAFETY: the descriptor is a new socket, and the `UdpSocket` is its only owner.
         let socket = unsafe {
             let socket = libc::socket(libc::AF_INET, libc::SOCK_DGRAM, libc::IPPROTO_ICMP);
             assert!(socket >= 0, "{}", std::io::Error::last_os_error());
@@ -132,7 +132,7 @@ fn ping(netns: &Path, to: IpAddr) -> bool {
     answered.unwrap()
 }
 
-/// Answers of so many connections → how many.
+/// Makes `count` connections to the VIP and counts the responses per backend.
 fn shares(netns: &Path, port: u16, count: usize) -> BTreeMap<String, usize> {
     within(netns, || {
         let mut shares = BTreeMap::new();
@@ -147,7 +147,7 @@ fn shares(netns: &Path, port: u16, count: usize) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn a_virtual_address_leads_to_each_task_alike_and_to_oneself() {
+fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
     const CONNECTIONS: usize = 4000;
     lab(|lab| {
         let id = front(lab);
@@ -177,7 +177,7 @@ fn a_virtual_address_leads_to_each_task_alike_and_to_oneself() {
                 let _ = stream.write_all(b"six");
             }
         });
-        // Led to itself, over every protocol.
+        // A task is balanced to itself, over every protocol.
         let alone = routes(&id, &[&one], &[&one, &two], false);
         lab.core().set_routes(&alone).unwrap();
         let own = format!("one {}", address(&one.sandbox, "front"));
@@ -192,7 +192,7 @@ fn a_virtual_address_leads_to_each_task_alike_and_to_oneself() {
 }
 
 #[test]
-fn nobody_behind_a_virtual_address_is_told_at_once() {
+fn vip_without_backends_refuses_connections_immediately() {
     lab(|lab| {
         let id = front(lab);
         let (_, client) = lab.attach("client", "front");
@@ -213,7 +213,7 @@ fn nobody_behind_a_virtual_address_is_told_at_once() {
         let udp = ask_udp(&udp_to(&client, (ip(VIRTUAL), 53)))
             .unwrap_err()
             .kind();
-        // The filter's word comes before the ICMP message that goes with it.
+        // The packet filter's `EPERM` may arrive before the corresponding ICMP error.
         assert!(
             matches!(
                 udp,
@@ -226,7 +226,7 @@ fn nobody_behind_a_virtual_address_is_told_at_once() {
 }
 
 #[test]
-fn flows_go_on_until_their_other_end_is_gone() {
+fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
     lab(|lab| {
         let id = front(lab);
         let (old, old_ns) = lab.attach("old", "front");
@@ -242,11 +242,11 @@ fn flows_go_on_until_their_other_end_is_gone() {
         let mut stream = within(&client, || Ok(TcpStream::connect((ip(VIRTUAL), 80))?)).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut served = listener.accept().unwrap().0;
-        // It may be silent for as long as the kernel has it by itself.
+        // Idle connections keep the kernel's default conntrack timeout.
         let silence = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
         let silence = within(&client, || Ok(std::fs::read_to_string(silence)?));
         assert_eq!(silence.unwrap().trim(), "432000", "five days");
-        // It drains: no new flow, TCP goes on, a datagram finds another.
+        // The backend drains: it gets no new flows, TCP continues, and UDP moves to another.
         let draining = routes(&id, &[&new], &[&old, &new], false);
         lab.core().set_routes(&draining).unwrap();
         lab.core().balance.forgetting.settle();
@@ -255,7 +255,7 @@ fn flows_go_on_until_their_other_end_is_gone() {
         let mut bytes = [0; 5];
         served.read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"still");
-        // It is gone, without a word to its clients.
+        // The backend disappears without closing its connections.
         within(&old_ns, || {
             Links::open()?.apply(&[Operation::Remove {
                 name: "eth0".into(),
@@ -273,7 +273,7 @@ fn flows_go_on_until_their_other_end_is_gone() {
 }
 
 #[test]
-fn a_published_port_leads_a_known_client_to_another_task_when_its_own_drains() {
+fn published_udp_flow_moves_to_another_task_when_its_backend_drains() {
     lab(|lab| {
         let neighbour = lab.neighbour();
         let id = lab.network("front", |_| {});
@@ -294,7 +294,7 @@ fn a_published_port_leads_a_known_client_to_another_task_when_its_own_drains() {
 }
 
 #[test]
-fn tasks_on_this_node_are_preferred_where_that_is_asked() {
+fn local_tasks_are_preferred_if_configured() {
     lab(|lab| {
         let id = front(lab);
         let (near, near_ns) = lab.attach("near", "front");
@@ -304,12 +304,12 @@ fn tasks_on_this_node_are_preferred_where_that_is_asked() {
         let mut local = routes(&id, &[&near, &far], &[], false);
         let service = std::sync::Arc::make_mut(&mut local.services[0]);
         service.prefers_local = true;
-        // As if on another node: nothing here has that address.
+        // Simulate a task on another node: no local container has this address.
         service.backends[1].addresses[0].ip = ip("10.77.0.99");
         lab.core().set_routes(&local).unwrap();
         let shares = shares(&client, 80, 50);
         assert_eq!(shares, BTreeMap::from([("near".to_owned(), 50)]));
-        // When it is gone, the others are better than nothing.
+        // Without a local task, remote ones are used.
         lab.core().detach(&near.attach.container);
         let led = lab.core().balance.led(&id);
         assert_eq!(led[&ip(VIRTUAL)], [ip("10.77.0.99")]);
@@ -317,7 +317,7 @@ fn tasks_on_this_node_are_preferred_where_that_is_asked() {
 }
 
 #[test]
-fn tables_stay_over_a_restart_and_are_put_back() {
+fn vip_tables_survive_a_restart_and_are_repaired() {
     lab(|lab| {
         let id = front(lab);
         let (web, web_ns) = lab.attach("web", "front");
@@ -334,7 +334,7 @@ fn tables_stay_over_a_restart_and_are_put_back() {
         let mut leading = || {
             let mut chains = inside.raw().unwrap();
             chains.retain(|chain| chain.windows(prefix.len()).any(|part| part == prefix));
-            // The first bytes count all changes of the namespace.
+            // Skip the header, which holds the namespace's ruleset generation counter.
             chains
                 .into_iter()
                 .map(|chain| chain[4..].to_vec())
@@ -357,20 +357,20 @@ fn tables_stay_over_a_restart_and_are_put_back() {
         let alone = routes(&id, &[&web], &[&web], false);
         lab.core().set_routes(&alone).unwrap();
         assert!(ask(&client_ns, (ip(VIRTUAL), 80)).is_some());
-        // A service that is gone leaves no table behind.
+        // Removing the service removes its table.
         lab.core().set_routes(&Routes::default()).unwrap();
         assert_eq!(inside.present().unwrap().tables().count(), 1);
     });
 }
 
 #[test]
-fn queries_wait_while_no_agent_runs() {
+fn dns_queries_are_queued_while_the_agent_is_down() {
     lab(|lab| {
         front(lab);
         let (web, _) = lab.attach("web", "front");
         let (client, client_ns) = lab.attach("client", "front");
         let container = client.attach.container.clone();
-        // As the container's shim keeps them.
+        // Keep the sockets open, as the container's shim does.
         let held = lab.core().resolver_sockets(&container);
         assert_eq!(held.len(), 2);
         drop(lab.core.take());
@@ -387,7 +387,7 @@ fn queries_wait_while_no_agent_runs() {
 }
 
 #[test]
-fn names_mean_virtual_addresses_or_tasks() {
+fn service_names_resolve_to_vips_or_tasks() {
     lab(|lab| {
         let id = front(lab);
         let (one, _) = lab.attach("one", "front");
@@ -414,17 +414,17 @@ fn names_mean_virtual_addresses_or_tasks() {
         let turning = routes(&id, &[&one, &two], &[&one, &two], true);
         lab.core().set_routes(&turning).unwrap();
         let first = || resolve(&client, "web").1[0];
-        // Every other lookup, as of a client that asks for IPv6, too.
+        // Check every other lookup, as for a client that also queries AAAA records.
         let firsts = (0..64).map(|_| first()).collect::<Vec<_>>();
         let mut firsts = firsts.iter().step_by(2);
         let begin = firsts.next().unwrap();
         assert!(firsts.any(|other| other != begin), "the order changes");
         assert_eq!(sorted(resolve(&client, "web").1), tasks);
-        // Who ended is named no more, before the cluster knows.
+        // An exited task leaves DNS before the cluster state is updated.
         lab.core().detach(&two.attach.container);
         assert_eq!(resolve(&client, "tasks.web").1, [tasks[0]]);
-        // A stack that is deployed anew has the addresses of the last one, whose
-        // tasks may still stop.
+        // A redeployed stack reuses the addresses of the previous one, whose tasks may still be
+        // stopping.
         let mut anew = routes(&id, &[&one, &two], &[], false);
         for backend in &mut Arc::make_mut(&mut anew.services[0]).backends {
             backend.container = "anew".into();
@@ -436,7 +436,7 @@ fn names_mean_virtual_addresses_or_tasks() {
 }
 
 #[test]
-fn a_thousand_endpoints_are_programmed_in_no_time() {
+fn a_thousand_endpoints_are_programmed_within_ten_seconds() {
     const SERVICES: u8 = 100;
     const TASKS: u8 = 10;
     const CONTAINERS: usize = 10;

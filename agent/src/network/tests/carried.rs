@@ -1,5 +1,4 @@
-//! Overlays whose frames go in datagrams; what brings these is a queue in
-//! memory here.
+//! Tests of overlays that use the QUIC datapath, with an in-memory transport in place of QUIC.
 
 use super::super::ferry::{Courier, Ferries};
 use super::overlay::*;
@@ -9,17 +8,17 @@ use skep_control::model::NodeId;
 use skep_control::wire::Contact;
 use std::sync::{Arc, Mutex};
 
-/// What went from one node to another: network and frame.
+/// The VNI and content of every frame sent between nodes.
 type Seen = Arc<Mutex<Vec<(u32, Vec<u8>)>>>;
 
-/// What there is between the nodes.
+/// The simulated network between the nodes.
 #[derive(Clone, Default)]
 struct Street {
     nodes: Arc<Mutex<BTreeMap<NodeId, Ferries>>>,
     seen: Seen,
 }
 
-/// Brings frames right to the other node.
+/// Delivers frames directly to the destination node.
 struct Hand {
     from: NodeId,
     street: Street,
@@ -36,7 +35,7 @@ impl Courier for Hand {
 }
 
 impl Street {
-    /// A node that sends under the name `from`.
+    /// Connects a node as `name`. Its frames are delivered with the sender ID `from`.
     fn join(&self, node: &Node, name: &str, from: &str) {
         let ferries = node.run(|lab| lab.core().beyond.ferries.clone());
         ferries.set_courier(Box::new(Hand {
@@ -52,7 +51,7 @@ fn names(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn an_encrypted_overlay_leaves_in_datagrams_only() {
+fn encrypted_overlay_uses_only_quic_datagrams() {
     two_nodes(1500, |one, two| {
         let told = routes(V4, &[at("secret", "10.0.4.5")], &[at("secret", "10.0.4.6")]);
         tells(one, "one", told.clone());
@@ -77,7 +76,7 @@ fn an_encrypted_overlay_leaves_in_datagrams_only() {
         assert!(seen.iter().all(|(vni, _)| *vni == 4101));
         let found = within(&a_ns, || Links::open()?.found()).unwrap();
         assert_eq!(found.link("eth0").unwrap().mtu, 1398);
-        // The next agent finds all as it was, and goes on.
+        // A restarted agent finds the links unchanged and resumes forwarding.
         street.nodes.lock().unwrap().remove(&NodeId::from("one"));
         one.run(move |lab| {
             let before = lab.kernel();
@@ -86,7 +85,7 @@ fn an_encrypted_overlay_leaves_in_datagrams_only() {
         });
         street.join(one, "one", "one");
         assert_eq!(asks().as_deref(), Some("b 10.0.4.5"));
-        // Somebody removes the device.
+        // A deleted TAP device is recreated.
         one.run(|lab| {
             let name = "qx-secret012345".into();
             let remove = Operation::Remove { name };
@@ -132,7 +131,7 @@ fn a_node_without_vxlan_shares_networks_with_others() {
             warnings.iter().any(|of| of.contains("go over QUIC")),
             "{warnings:?}"
         );
-        // It gets the module, and the others learn of it.
+        // The node gains VXLAN support, and the other node learns of it.
         two.run(|lab| lab.core().beyond.no_vxlan = None);
         let told = routes(V4, &[at("front", "10.0.1.5")], &[at("front", "10.0.1.6")]);
         tells(one, "one", told.clone());
@@ -144,7 +143,7 @@ fn a_node_without_vxlan_shares_networks_with_others() {
 }
 
 #[test]
-fn a_node_whose_address_is_translated_sends_in_datagrams() {
+fn node_behind_nat_uses_quic_datagrams() {
     two_nodes(1500, |_, two| {
         let told = routes(V4, &[at("front", "10.0.1.5")], &[at("front", "10.0.1.6")]);
         tells(two, "two", told);
@@ -161,10 +160,10 @@ fn a_node_whose_address_is_translated_sends_in_datagrams() {
     });
 }
 
-/// A tunnel has one family: between these nodes frames go in datagrams, and
-/// none may be larger than the interface that it comes to.
+/// A VXLAN tunnel cannot span IP families, so these nodes use QUIC datagrams. No frame may exceed
+/// the receiving interface's MTU.
 #[test]
-fn nodes_of_both_families_have_interfaces_of_one_size() {
+fn ipv4_and_ipv6_nodes_use_the_same_overlay_mtu() {
     two_nodes(1500, |one, two| {
         let both = ["192.0.2.1", "2001:db8::2"];
         let told = routes(both, &[at("front", "10.0.1.5")], &[at("front", "10.0.1.6")]);
@@ -177,7 +176,7 @@ fn nodes_of_both_families_have_interfaces_of_one_size() {
             found.link("eth0").unwrap().mtu
         };
         assert_eq!((mtu(&a_ns), mtu(&b_ns)), (1430, 1430));
-        // The other restarts.
+        // The other node restarts.
         let mut alone = routes(both, &[at("front", "10.0.1.5")], &[]);
         alone.nodes.truncate(1);
         tells(one, "one", alone);
@@ -186,7 +185,7 @@ fn nodes_of_both_families_have_interfaces_of_one_size() {
 }
 
 #[test]
-fn a_kernel_without_a_kind_of_device_says_so() {
+fn link_kind_probe_detects_support_and_creates_nothing() {
     lab(|lab| {
         let before = lab.kernel();
         let mut links = Links::open().unwrap();
@@ -198,14 +197,14 @@ fn a_kernel_without_a_kind_of_device_says_so() {
 }
 
 #[test]
-fn frames_of_who_may_not_send_them_are_dropped() {
+fn frames_from_the_wrong_node_are_dropped() {
     two_nodes(1500, |one, two| {
         let told = routes(V4, &[at("secret", "10.0.4.5")], &[at("secret", "10.0.4.6")]);
         tells(one, "one", told.clone());
         tells(two, "two", told);
         let (_, a_ns) = serves(one, "a", &[("secret", "10.0.4.5")]);
         let (_, _) = serves(two, "b", &[("secret", "10.0.4.6")]);
-        // The same frames, under the name of a third node.
+        // Send the same frames with a third node's ID.
         let street = Street::default();
         street.join(one, "one", "three");
         street.join(two, "two", "three");

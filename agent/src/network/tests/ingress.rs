@@ -1,4 +1,4 @@
-//! Published ports through a node without a task, and how a task answers.
+//! Tests of the routing mesh: published ports on a node without a task, and the tasks' return path.
 
 use super::super::links::Veth;
 use super::super::policy::Policy;
@@ -10,7 +10,7 @@ use skep_control::routes::{Endpoint, NodePlace, mac_of};
 use std::os::fd::AsRawFd;
 
 const INGRESS: &str = "ingress0000000000000000000";
-/// The client, on no network that a task knows of.
+/// The client's address, which is outside all of the tasks' networks.
 const CLIENT: &str = "198.51.100.7";
 const CLIENT6: &str = "2001:db8::7";
 
@@ -43,7 +43,7 @@ fn on_ingress(text: &str) -> Address {
     }
 }
 
-/// A node that leads clients in, by its own addresses.
+/// Returns an ingress node with these addresses on the ingress network.
 fn place(node: &str, addresses: &[&str]) -> NodePlace {
     NodePlace {
         node: node.into(),
@@ -66,7 +66,7 @@ fn backend(node: &str, address: &str) -> Backend {
     }
 }
 
-/// A service with these ports to port 80 of these backends.
+/// Returns routes for a service that publishes these ports to port 80 of these backends.
 fn published(ports: &[(&str, u32)], backends: Vec<Backend>, nodes: Vec<NodePlace>) -> Routes {
     let ports = ports.iter().map(|(protocol, number)| PortConfig {
         protocol: (*protocol).into(),
@@ -93,7 +93,7 @@ fn published(ports: &[(&str, u32)], backends: Vec<Backend>, nodes: Vec<NodePlace
 }
 
 impl Lab {
-    /// This node is the one called `here`.
+    /// Sets this node's ID to `here`.
     fn is_here(&mut self) {
         let underlay = crate::network::Underlay {
             node: "here".into(),
@@ -102,8 +102,7 @@ impl Lab {
         self.core().set_underlay(underlay).unwrap();
     }
 
-    /// A machine on the ingress network's bridge, as another node's bridge or
-    /// task would be there.
+    /// Attaches a namespace to the ingress bridge, to simulate another node's bridge or task.
     fn station(&mut self, name: &'static str, addresses: &[&str]) -> PathBuf {
         let bridge = shape(&ingress_network()).bridge;
         let path = Folder::open(&self.dir.join("street")).unwrap();
@@ -151,7 +150,7 @@ fn ways(netns: &Path) -> FoundWays {
     within(netns, || Policy::open()?.found()).unwrap()
 }
 
-/// A server that tells each datagram's sender its address.
+/// Starts a UDP server that replies with the sender's address.
 fn serve_udp(netns: &Path, port: u16) {
     let socket = within(netns, || Ok(UdpSocket::bind(("::", port))?)).unwrap();
     std::thread::spawn(move || {
@@ -163,7 +162,8 @@ fn serve_udp(netns: &Path, port: u16) {
     });
 }
 
-/// The same for connections, which stay open and are answered line by line.
+/// Starts a TCP server that keeps connections open and answers each byte with a line containing the
+/// client's address.
 fn serve_lines(netns: &Path, port: u16) {
     let listener = within(netns, || Ok(TcpListener::bind(("::", port))?)).unwrap();
     std::thread::spawn(move || {
@@ -179,7 +179,7 @@ fn serve_lines(netns: &Path, port: u16) {
     });
 }
 
-/// A connection from an address of the calling thread's namespace.
+/// Connects from the address `from` in the calling thread's namespace.
 fn connect(from: &str, server: SocketAddr) -> std::io::Result<TcpStream> {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
     let family = match server {
@@ -210,7 +210,7 @@ fn ask_udp(from: &str, server: SocketAddr) -> std::io::Result<String> {
     let socket = UdpSocket::bind((ip(from), 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     let mut bytes = [0; 64];
-    // A datagram may be lost on the way to a neighbour that is not known yet.
+    // Retry, since a datagram may be lost while the neighbour is being resolved.
     for _ in 0..5 {
         socket.send_to(b"?", server)?;
         if let Ok(length) = socket.recv(&mut bytes) {
@@ -220,7 +220,7 @@ fn ask_udp(from: &str, server: SocketAddr) -> std::io::Result<String> {
     Err(std::io::ErrorKind::TimedOut.into())
 }
 
-/// Who the server says asks, over TCP and UDP.
+/// Returns the client address that the server sees, over TCP and over UDP.
 fn asked(netns: &Path, from: &str, server: (IpAddr, u16)) -> (Option<String>, Option<String>) {
     within(netns, || {
         let tcp = connect(from, server.into()).and_then(|mut stream| line(&mut stream));
@@ -234,14 +234,14 @@ fn both(text: &str) -> (Option<String>, Option<String>) {
 }
 
 #[test]
-fn a_task_answers_by_the_node_that_led_its_client_in() {
+fn task_replies_through_the_ingress_node() {
     lab(|lab| {
         lab.is_here();
         lab.core()
             .set_cluster_networks(vec![ingress_network()])
             .unwrap();
         let (web, web_ns) = lab.attach("web", "ingress");
-        // A way out, which this network gives to nobody.
+        // Add default routes, which the ingress network does not provide.
         for gateway in ["10.255.0.1", "fd00:255::1"] {
             lab.default_route(&web_ns, gateway);
         }
@@ -279,7 +279,7 @@ fn a_task_answers_by_the_node_that_led_its_client_in() {
         let closed = asked(&far, CLIENT, (v4, 81));
         assert_eq!(closed, (None, None), "only what is published");
 
-        // A flow outlives other nodes, other ports and other agents.
+        // A flow survives node changes, port changes and agent restarts.
         let long = within(&far, || Ok(connect(CLIENT, (v4, 80).into())?));
         let mut long = long.unwrap();
         assert_eq!(line(&mut long).unwrap(), CLIENT);
@@ -297,7 +297,7 @@ fn a_task_answers_by_the_node_that_led_its_client_in() {
         assert_eq!(ways(&web_ns), right, "adopted as it was");
         assert_eq!(line(&mut long).unwrap(), CLIENT);
 
-        // What somebody takes away is put back.
+        // Deleted policy rules are restored.
         within(&web_ns, || {
             let mut policy = Policy::open()?;
             let rules = right.rules.iter().map(|key| Step::RemoveRule(*key));
@@ -313,7 +313,7 @@ fn a_task_answers_by_the_node_that_led_its_client_in() {
 }
 
 #[test]
-fn a_port_at_one_address_is_at_no_other_and_who_is_gone_holds_no_flow() {
+fn port_binds_only_its_host_ip_and_flows_to_gone_tasks_are_reset() {
     lab(|lab| {
         lab.is_here();
         let neighbour = lab.neighbour();
@@ -371,7 +371,7 @@ fn a_port_at_one_address_is_at_no_other_and_who_is_gone_holds_no_flow() {
 }
 
 #[test]
-fn a_node_without_a_task_leads_to_one_elsewhere() {
+fn node_without_a_task_forwards_to_a_remote_one() {
     lab(|lab| {
         lab.is_here();
         let neighbour = lab.neighbour();
@@ -408,7 +408,7 @@ fn a_node_without_a_task_leads_to_one_elsewhere() {
         let (_, inside) = lab.attach("inside", "bridge");
         assert_eq!(asked(&inside, "0.0.0.0", node), both("10.255.0.1"));
 
-        // As long as there is a task here, it alone is led to.
+        // While a local task exists, it is the only backend used.
         let (web, web_ns) = lab.attach("web", "ingress");
         serve_lines(&web_ns, 80);
         let own = web.sandbox.endpoints["ingress"].ip_address.clone();

@@ -1,4 +1,4 @@
-//! Containers beside the node: on its links, with addresses of the street.
+//! Tests of macvlan networks, whose containers have addresses on the node's LAN.
 
 use super::*;
 use crate::error::Kind;
@@ -18,7 +18,7 @@ fn on(lab: &mut Lab, name: &str, options: &[(&str, &str)]) -> crate::error::Resu
     made.map(|id| id.0)
 }
 
-/// A network on the street that the neighbour is on, by whom it leads out.
+/// Creates a macvlan network on the external host's LAN, with that host as the gateway.
 fn street(lab: &mut Lab) -> PathBuf {
     let neighbour = lab.neighbour();
     lab.network("street", |spec| {
@@ -40,7 +40,7 @@ fn interface(netns: &Path) -> Link {
 }
 
 #[test]
-fn containers_stand_beside_the_node() {
+fn macvlan_containers_are_reachable_on_the_lan() {
     lab(|lab| {
         let neighbour = street(lab);
         let (one, one_ns) = lab.attach_with("one", "street", |attach| {
@@ -55,7 +55,7 @@ fn containers_stand_beside_the_node() {
         assert_eq!(ask(&neighbour, at).as_deref(), Some("one 192.0.2.2"));
         assert_eq!(ask(&two_ns, at).as_deref(), Some("one 192.0.2.66"));
         assert_eq!(resolve(&two_ns, "one"), (0, vec![ip("192.0.2.64")]));
-        // Behind the gateway.
+        // An address behind the gateway is reachable.
         within(&neighbour, || {
             Links::open()?.apply(&[Operation::AddAddress {
                 name: "lo".into(),
@@ -70,7 +70,7 @@ fn containers_stand_beside_the_node() {
 }
 
 #[test]
-fn an_interface_outlives_the_agent_and_comes_back_when_it_is_taken() {
+fn macvlan_interface_survives_a_restart_and_is_recreated_if_deleted() {
     lab(|lab| {
         let neighbour = street(lab);
         let (one, netns) = lab.attach("one", "street");
@@ -85,7 +85,7 @@ fn an_interface_outlives_the_agent_and_comes_back_when_it_is_taken() {
         lab.core().repair().unwrap();
         let at = (ip("192.0.2.64"), 80);
         assert_eq!(ask(&neighbour, at).as_deref(), Some("one 192.0.2.2"));
-        // The next one has the same address at once.
+        // The next container can use the same address immediately.
         lab.core().detach(&one.attach.container);
         let again = |attach: &mut Attach| {
             let wish = EndpointIpamConfig {
@@ -105,7 +105,7 @@ fn an_interface_outlives_the_agent_and_comes_back_when_it_is_taken() {
 }
 
 #[test]
-fn a_container_joins_and_leaves_while_it_runs() {
+fn running_container_joins_and_leaves_a_macvlan_network() {
     lab(|lab| {
         let neighbour = street(lab);
         let (one, netns) = lab.attach("one", "bridge");
@@ -124,7 +124,7 @@ fn a_container_joins_and_leaves_while_it_runs() {
 }
 
 #[test]
-fn what_no_container_can_stand_on_is_refused_in_dockers_words() {
+fn invalid_macvlan_options_are_rejected_with_docker_messages() {
     lab(|lab| {
         street(lab);
         let mut refused = |options: &[(&str, &str)]| on(lab, "x", options).unwrap_err().message;
@@ -144,17 +144,17 @@ fn what_no_container_can_stand_on_is_refused_in_dockers_words() {
         let message = refused(&[("parent", "wire.5000")]);
         assert_eq!(message, "vlan id must be between 1-4094, received: 5000");
         assert!(refused(&[("parent", "nope.50")]).contains("nope.50 was not found"));
-        // Others may share the link.
+        // Other networks may share the parent link.
         on(lab, "shared", &[("parent", "wire")]).unwrap();
         let names: Vec<String> = lab.kernel().0;
         assert!(!names.iter().any(|name| name.contains('.')), "{names:?}");
     });
 }
 
-/// Where the kernel has VLANs and dummy interfaces they are made and go with
-/// their network; else what lacks is said.
+/// If the kernel supports VLAN and dummy links, they are created and removed with their network.
+/// Otherwise the error names the missing module.
 #[test]
-fn links_are_made_where_the_kernel_has_them() {
+fn parent_links_are_created_if_the_kernel_supports_them() {
     lab(|lab| {
         lab.neighbour();
         for (link, lacks) in [("wire.50", "module 8021q"), ("", "module dummy")] {
@@ -183,7 +183,7 @@ fn links_are_made_where_the_kernel_has_them() {
 }
 
 #[test]
-fn a_network_takes_its_settings_from_another() {
+fn network_inherits_settings_from_a_config_only_network() {
     lab(|lab| {
         lab.neighbour();
         lab.network("settings", |spec| {
@@ -209,7 +209,7 @@ fn a_network_takes_its_settings_from_another() {
         );
         let refused = lab.core().attach(wish("one", "settings"));
         assert_eq!(refused.unwrap_err().kind, Kind::Forbidden);
-        // As the swarm's, which has no addresses of its own.
+        // A swarm network, which has no subnets of its own.
         let network = skep_control::model::Network {
             id: "ofswarm".into(),
             spec: NetworkSpec {

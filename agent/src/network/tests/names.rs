@@ -1,10 +1,10 @@
-//! The resolver, asked in the ways that clients seldom choose.
+//! Tests of less common DNS queries: AAAA records and TCP.
 
 use super::*;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, QCLASS, QTYPE, Question, TYPE};
 
-/// What it answers over TCP of a name's IPv6 addresses.
+/// Resolves a name's IPv6 addresses over TCP.
 fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
     let mut query = Packet::new_query(78);
     let (kind, class) = (QTYPE::TYPE(TYPE::AAAA), QCLASS::CLASS(CLASS::IN));
@@ -16,7 +16,7 @@ fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
     let reply = within(netns, || {
         let mut stream = TcpStream::connect("127.0.0.11:53")?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        // RFC 1035, 4.2.2: behind its length.
+        // Send the length prefix (RFC 1035, section 4.2.2).
         stream.write_all(&u16::try_from(query.len()).unwrap().to_be_bytes())?;
         stream.write_all(&query)?;
         let mut length = [0; 2];
@@ -36,7 +36,7 @@ fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
 }
 
 #[test]
-fn names_mean_ipv6_addresses_too_and_are_told_over_tcp() {
+fn resolves_aaaa_records_over_tcp() {
     lab(|lab| {
         lab.network("six", |spec| {
             spec.enable_ipv6 = Some(true);
