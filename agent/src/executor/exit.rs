@@ -1,4 +1,5 @@
-//! A container's end: seen, cleaned up after, recorded, then told.
+//! Handles a container's exit: detects it, releases the run's resources, saves the state and
+//! notifies waiters.
 
 use super::Executor;
 use super::container::Container;
@@ -12,16 +13,16 @@ use skep_control::worker::Observation;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Exit code of a container whose shim was killed under it: it is killed too.
+/// Exit code of a container whose shim was killed. The container is then killed too.
 const KILLED: i64 = 137;
 
-/// Before a control group is looked at again that a process is still in, at
-/// first; then twice as long each time, ten hours in all.
+/// Initial delay before retrying the removal of a cgroup that still has a process. It doubles for
+/// each of the `BUSY_LOOKS` attempts, about 11 hours in total.
 const BUSY_PAUSE: Duration = Duration::from_secs(10);
 const BUSY_LOOKS: u32 = 12;
 
 impl Executor {
-    /// Waits for a run's end in the background.
+    /// Waits in the background for the container to exit.
     pub(super) fn watch(&self, container: Arc<Container>, shim: Shim) {
         let executor = self.clone();
         crate::threads::spawn(async move {
@@ -34,7 +35,7 @@ impl Executor {
         .detach();
     }
 
-    /// The shim is gone without a word: so shall be what it watched.
+    /// Kills a container whose shim died without reporting an exit.
     async fn sweep(&self, container: &Arc<Container>) -> Exit {
         log::warn!("container {}: its shim was killed", container.id);
         self.kill_orphans(container).await;
@@ -46,7 +47,7 @@ impl Executor {
         }
     }
 
-    /// Ends what may still run of a container whose shim is gone.
+    /// Kills any remaining processes of a container whose shim is gone.
     pub(super) async fn kill_orphans(&self, container: &Container) {
         let group = self.cgroup(&container.life().record);
         let (id, folder) = (container.id.clone(), self.shim_folder());
@@ -76,13 +77,13 @@ impl Executor {
                 life.state.status = Status::Restarting;
             }
             life.shim = None;
-            // Nothing that the next attempt wants is held by this one.
+            // This task holds no host ports that its replacement could need.
             let is_free = !standalone && life.record.host_ports.is_empty();
             (life.stays, life.record.create.host.auto_remove, is_free)
         };
         let mut observation = self.exited(&container, false).filter(|_| !stays);
         if is_free && let Some(observation) = observation.take() {
-            // At once: its replacement need not wait for the cleaning.
+            // Report the exit now, so that the replacement does not wait for the cleanup.
             self.observe(observation).await;
         }
         self.release_run(&container).await;
@@ -101,7 +102,8 @@ impl Executor {
         }
     }
 
-    /// Gives back what only a run needs.
+    /// Releases what only a running container needs: network endpoints, run directory, secrets,
+    /// volume mounts and cgroup.
     pub(super) async fn release_run(&self, container: &Arc<Container>) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
@@ -126,14 +128,14 @@ impl Executor {
         }
     }
 
-    /// A killed process that waits for a disk or a server which is gone ends
-    /// only when that answers, and keeps its control group until then.
+    /// Retries the cgroup's removal in the background. A killed process that is blocked on an
+    /// unresponsive disk or server stays in its cgroup until that responds.
     fn clear_later(&self, container: Arc<Container>) {
         let group = self.cgroup(&container.life().record);
         crate::threads::spawn(async move {
             for look in 0..BUSY_LOOKS {
                 smol::Timer::after(BUSY_PAUSE * 2_u32.pow(look)).await;
-                // Not while it starts again.
+                // The lock keeps the container from starting during this attempt.
                 let _quiet = container.release.lock().await;
                 let (runs, group) = (container.life().state.is_running(), group.clone());
                 if runs || crate::threads::unblock(move || cgroup::clear(&group)).await {
@@ -144,8 +146,8 @@ impl Executor {
         .detach();
     }
 
-    /// Takes volumes that are mounts off, unless another container that runs,
-    /// or is about to, uses them.
+    /// Unmounts the container's mounted volumes, except those that another running or starting
+    /// container uses.
     pub(super) fn unmount_volumes(&self, container: &Container) {
         let mounts = container.life().record.mounts.clone();
         let volumes = &self.0.volumes;
@@ -183,7 +185,7 @@ impl Executor {
         self.tell_volumes(container, "unmount");
     }
 
-    /// What the engine is told of a container that ended.
+    /// Returns the observation that reports a container's exit to the engine.
     pub(super) fn exited(&self, container: &Container, at_boot: bool) -> Option<Observation> {
         let life = container.life();
         let state = &life.state;
@@ -197,7 +199,7 @@ impl Executor {
                     false => String::new(),
                 },
             }),
-            // It never ran: nobody waits for its return.
+            // It never ran, so its restart policy does not apply.
             None if state.status == Status::Created => None,
             None => Some(Observation::LocalExited {
                 container: container.id.clone(),
@@ -210,7 +212,7 @@ impl Executor {
     }
 }
 
-/// The shim's record in the executor's words.
+/// Converts the shim's exit record to an `Exit`.
 pub(super) fn seen(record: &ExitRecord) -> Exit {
     Exit {
         code: i64::from(record.code),
@@ -220,7 +222,7 @@ pub(super) fn seen(record: &ExitRecord) -> Exit {
     }
 }
 
-/// A container that does not run has networks, but no place on them.
+/// Clears the addresses and ports of a stopped container. It stays a member of its networks.
 pub(super) fn forget_addresses(sandbox: &mut crate::network::Sandbox) {
     for endpoint in sandbox.endpoints.values_mut() {
         endpoint.endpoint_id.clear();

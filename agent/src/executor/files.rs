@@ -1,13 +1,13 @@
-//! Secrets and configs of tasks: in memory only, never on a card.
+//! Stores tasks' secrets and configs in memory. They are never written to disk.
 //!
 //! ```text
-//! RUN/files/kept/FILE            as a manager gave it, while a task of this
-//!                                node is to run with it
-//! RUN/files/of/CONTAINER/NUMBER  as that container sees it, until it ends
+//! RUN/files/kept/FILE            as received from a manager; kept while a task
+//!                                assigned to this node uses it
+//! RUN/files/of/CONTAINER/NUMBER  as mounted in that container; kept until it exits
 //! ```
-//! **Invariant:** all of it lies on a tmpfs of its own. So it survives this
-//! agent, whose successor starts tasks again without any manager, and no power
-//! cut.
+//!
+//! **Invariant:** all files are on a dedicated tmpfs. They survive an agent restart, so the
+//! next agent can restart tasks without a manager. They do not survive a power failure.
 
 use super::Executor;
 use super::ask::Ask;
@@ -27,20 +27,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Where secrets are that name no folder; configs are at the root.
+/// Base directory for secrets with a relative target. Configs are relative to the root.
 const SECRETS: &str = "/run/secrets";
-/// Between two questions for a file that nobody could give.
+/// Delay between attempts to fetch a file that no manager could provide.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a manager gives of a secret or config.
+/// A secret or config as received from a manager.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) data: Vec<u8>,
-    /// It is to be filled in for each task.
+    /// Whether the data is a template that is expanded for each task.
     pub(crate) is_template: bool,
 }
 
-/// A file of a container that is being made.
+/// An expanded secret or config, ready to be written for a container.
 pub(super) struct Filled {
     target: PathBuf,
     uid: u32,
@@ -49,10 +49,10 @@ pub(super) struct Filled {
     data: Vec<u8>,
 }
 
-/// The folder, and the way to managers.
+/// The tmpfs directory, and the channel for requests to other nodes.
 pub(super) struct Files {
     folder: PathBuf,
-    /// Held while the folder is made: a second mount would hide the first.
+    /// Held while the tmpfs is mounted, because a second mount would hide the first.
     opening: Mutex<()>,
     pub(super) asks: Sender<Ask>,
 }
@@ -75,7 +75,7 @@ impl Files {
         self.folder.join("of").join(container)
     }
 
-    /// Makes the folder, in memory.
+    /// Creates the directory and mounts the tmpfs, if that is not done yet.
     fn open(&self) -> Result<()> {
         let _turn = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = &self.folder;
@@ -83,8 +83,8 @@ impl Files {
         fs::create_dir_all(folder).map_err(failed)?;
         let device = |path: &Path| fs::metadata(path).map(|of| of.dev()).map_err(failed);
         if device(folder)? == device(&folder.join(".."))? {
-            // A mount of its own also where the run folder is in memory: many
-            // have programs forbidden there, and a config may be a script.
+            // Use a separate mount even if the run directory is a tmpfs. That one is often
+            // `noexec`, and a config may be a script.
             let flags = MountFlags::NOSUID | MountFlags::NODEV;
             rustix::mount::mount("skep", folder, "tmpfs", flags, c"mode=700").map_err(|e| {
                 Error::internal(format!(
@@ -100,7 +100,7 @@ impl Files {
         Ok(())
     }
 
-    /// Asks managers for a file, once; nothing is kept of it.
+    /// Requests a file from the managers once, without caching it.
     pub(super) async fn ask(&self, file: &FileId) -> Result<Content> {
         let (answer, answered) = bounded(1);
         let file = file.clone();
@@ -112,7 +112,8 @@ impl Files {
         given.unwrap_or_else(|| Err(Error::unavailable("the agent stops")))
     }
 
-    /// What is kept of a file; what does not read is asked for again.
+    /// Reads a cached file. Returns `None` if it is missing or corrupt, so that it is fetched
+    /// again.
     fn read(&self, file: &FileId) -> Option<Content> {
         let bytes = fs::read(self.kept(file)).ok()?;
         postcard::from_bytes(&bytes).ok()
@@ -125,7 +126,8 @@ impl Files {
         disk::write(&self.kept(file), &bytes, Durability::Cached)
     }
 
-    /// Puts files where a container will find them.
+    /// Writes a container's files to its directory, and returns their target paths in the
+    /// container.
     pub(super) fn place(&self, container: &str, files: Vec<Filled>) -> Result<Vec<PathBuf>> {
         if files.is_empty() {
             return Ok(Vec::new());
@@ -145,7 +147,7 @@ impl Files {
         Ok(targets)
     }
 
-    /// What a container mounts, which `targets` were placed for.
+    /// Returns the bind mounts for the files that `place` wrote for `targets`.
     pub(super) fn mounts(&self, container: &str, targets: &[PathBuf]) -> Result<Vec<BindMount>> {
         let folder = self.of(container);
         if self.has_lost(container, targets) {
@@ -164,19 +166,19 @@ impl Files {
         Ok(mounts.collect())
     }
 
-    /// What was placed for `targets` is gone: the power was, or the container
-    /// has ended.
+    /// Returns whether the files for `targets` are gone, after a power failure or the container's
+    /// exit.
     fn has_lost(&self, container: &str, targets: &[PathBuf]) -> bool {
         !targets.is_empty() && !self.of(container).exists()
     }
 
-    /// The container needs its files no more.
+    /// Deletes a container's files.
     pub(super) fn drop_of(&self, container: &str) {
-        // Most have none.
+        // Most containers have none.
         let _ = fs::remove_dir_all(self.of(container));
     }
 
-    /// Forgets every file but these.
+    /// Deletes all cached files except `files`.
     pub(super) fn keep_only(&self, files: &BTreeSet<FileId>) {
         let kept = fs::read_dir(self.folder.join("kept"));
         for entry in kept.into_iter().flatten().flatten() {
@@ -189,8 +191,8 @@ impl Files {
 }
 
 impl Executor {
-    /// The secrets and configs that a task's container is to have. Waits for a
-    /// manager who gives them, as long as the task is wanted.
+    /// Fetches and expands the secrets and configs of a task. Retries until a manager provides
+    /// them, for as long as the task is still desired.
     pub(super) async fn bring_files(
         &self,
         task: &TaskId,
@@ -208,13 +210,13 @@ impl Executor {
         fill(spec, &contents, subject)
     }
 
-    /// Whether a container's secrets and configs are gone, which are in memory.
+    /// Returns whether a container's in-memory secrets and configs have been lost.
     pub(super) fn lacks_files(&self, container: &Container) -> bool {
         let targets = container.life().record.files.clone();
         self.0.files.has_lost(container.id.as_str(), &targets)
     }
 
-    /// Gives them back to one that was made before a power cut and not started.
+    /// Rewrites the files of a container that was created before a power failure and never started.
     pub(super) async fn place_again(
         &self,
         container: Arc<Container>,
@@ -254,7 +256,7 @@ impl Executor {
     }
 }
 
-/// Contents as the container sees them.
+/// Expands templates and resolves the target path, owner and mode of each file.
 fn fill(
     spec: &ContainerSpec,
     contents: &BTreeMap<FileId, Content>,
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_where_docker_puts_them_and_templates_know_the_others() {
+    fn files_use_dockers_paths_and_templates_can_read_other_files() {
         let text = r#"{{env "USER"}}:{{secret "pass"}}"#;
         let filled = fill(&spec("7"), &contents(text), &Subject::default()).unwrap();
         let [secret, config] = &filled[..] else {
@@ -369,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_filled_in_is_named_without_its_content() {
+    fn expansion_errors_name_the_file_but_not_its_content() {
         let failed = |uid: &str, text: &str| {
             let filled = fill(&spec(uid), &contents(text), &Subject::default());
             filled.err().unwrap().message

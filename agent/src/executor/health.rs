@@ -1,9 +1,8 @@
-//! Health checks: a command run in a container again and again, and what its
-//! exit codes say.
+//! Health checks: periodically runs a command in a container and derives a health status from its
+//! exit codes.
 //!
-//! The verdict is pure; the probing runs beside the container from its start
-//! to its exit, also after the agent's restart, which begins with the verdict
-//! that the last agent had, and a new count.
+//! The status logic does no I/O. Probing runs from the container's start to its exit. After an
+//! agent restart it resumes with the previous status and a reset failure count.
 
 use super::Executor;
 use super::container::Container;
@@ -23,17 +22,17 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const START_INTERVAL: Duration = Duration::from_secs(5);
 const RETRIES: u32 = 3;
-/// Shorter pauses only burn the board's CPU; Docker's lower bound.
+/// Docker's lower bound. Shorter intervals only waste CPU.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Probes remembered, and bytes of output of each: Docker's.
+/// The number of probe results kept, and the output bytes kept for each. Both are Docker's limits.
 const PROBES_MAX: usize = 5;
 const OUTPUT_BYTES_MAX: usize = 4096;
-/// A clock tick in /proc, in milliseconds; fixed in the kernel's interface.
+/// Length of a clock tick in /proc, in milliseconds. It is fixed by the kernel ABI.
 const TICK_MS: u64 = 10;
-/// Exit code of a probe that did not end in time, or could not be run.
+/// Exit code of a probe that timed out or could not be run.
 const NO_CODE: i64 = -1;
 
-/// A container's check with every default filled in.
+/// A container's health check with defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Check {
     command: Vec<String>,
@@ -45,7 +44,7 @@ pub(super) struct Check {
 }
 
 impl Check {
-    /// `None`: there is nothing to probe.
+    /// Returns the container's health check, or `None` if it has none.
     pub(super) fn of(config: &model::Config) -> Option<Self> {
         let check = config.healthcheck.as_ref()?;
         let (kind, rest) = check.test.split_first()?;
@@ -87,7 +86,7 @@ impl Check {
         }
     }
 
-    /// Until the next probe, `up` after the start.
+    /// Returns the delay until the next probe. `up` is the time since the container started.
     fn pause(&self, health: &Health, up: Duration) -> Duration {
         match health.status == HealthStatus::Starting && up < self.start_period {
             true => self.start_interval,
@@ -95,7 +94,7 @@ impl Check {
         }
     }
 
-    /// Takes in a probe; says whether the verdict changed.
+    /// Records a probe result. Returns whether the health status changed.
     fn judge(&self, health: &mut Health, probe: Probe, up: Duration) -> bool {
         let before = health.status;
         if probe.exit_code == 0 {
@@ -116,7 +115,7 @@ impl Check {
 }
 
 impl Executor {
-    /// Probes a running container until it exits, if it has a check.
+    /// Starts probing a running container until it exits, if it has a health check.
     pub(super) fn probe(&self, container: &Arc<Container>, shim: &Shim) {
         let Some(check) = Check::of(&container.life().record.create.config) else {
             return;
@@ -126,7 +125,7 @@ impl Executor {
         let (executor, container, shim) = (self.clone(), container.clone(), shim.clone());
         crate::threads::spawn(async move {
             let now = Instant::now();
-            // Another agent may have started it.
+            // Use the process's age, because a previous agent may have started the container.
             let begun = now.checked_sub(age(shim.pid())).unwrap_or(now);
             let mut late = Late::default();
             loop {
@@ -165,7 +164,7 @@ impl Executor {
         if !changed {
             return;
         }
-        // In the run folder: the next agent begins with it, a reboot does not.
+        // The run directory keeps the status across an agent restart, but not across a reboot.
         let file = verdict_file(&self.run_folder(container.id.as_str()));
         if let Err(error) = std::fs::write(&file, status.as_str()) {
             log::warn!("{}", crate::disk::failure("write", &file, &error));
@@ -187,7 +186,7 @@ impl Executor {
     }
 }
 
-/// What the last agent knew of a container that still runs.
+/// Reads the health status that the previous agent saved for a container that is still running.
 pub(super) fn last_verdict(run_folder: &Path) -> Option<Health> {
     let text = std::fs::read_to_string(verdict_file(run_folder)).ok()?;
     let known = [HealthStatus::Healthy, HealthStatus::Unhealthy];
@@ -202,7 +201,7 @@ fn verdict_file(run_folder: &Path) -> PathBuf {
     run_folder.join("health")
 }
 
-/// The verdict in the engine's words.
+/// Converts a health status to the engine's type.
 pub(super) fn engine_word(status: HealthStatus) -> model::Health {
     match status {
         HealthStatus::Starting => model::Health::Starting,
@@ -211,8 +210,8 @@ pub(super) fn engine_word(status: HealthStatus) -> model::Health {
     }
 }
 
-/// For how long a process has been there, by a clock that nobody sets; zero if
-/// it is gone.
+/// Returns a process's age on the boot-time clock, which cannot be set. Returns zero if the process
+/// is gone.
 fn age(pid: i32) -> Duration {
     let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
@@ -224,15 +223,15 @@ fn age(pid: i32) -> Duration {
     })
 }
 
-/// When a process began, after the machine did, by its `stat` in /proc.
+/// Parses a process's start time since boot from the text of `/proc/PID/stat`.
 fn begun_at(stat: &str) -> Option<Duration> {
-    // Its name, in brackets, may hold anything.
+    // The process name, in parentheses, may contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks: u64 = fields.split_whitespace().nth(19)?.parse().ok()?;
     Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
 }
 
-/// Runs the command once.
+/// Runs one probe.
 async fn run(check: &Check, shim: &Shim, late: &mut Late) -> Probe {
     let mut probe = Probe {
         start: super::now(),
@@ -260,7 +259,7 @@ async fn attempt(check: &Check, shim: &Shim, late: &mut Late) -> Result<(i64, St
         ..ExecSpec::default()
     };
     let exceeded = || format!("Health check exceeded timeout ({:?})", check.timeout);
-    // A container that is out of memory or processes may not even let it begin.
+    // If the container is at its memory or process limit, even starting the probe may hang.
     let of = shim.clone();
     let begins = async move { of.exec(spec).await };
     let begun = late.in_time(check.timeout, begins, |begun| {
@@ -296,20 +295,19 @@ async fn attempt(check: &Check, shim: &Shim, late: &mut Late) -> Result<(i64, St
 
 fn kill(pid: i32) {
     if let Some(pid) = Pid::from_raw(pid) {
-        // It may end this very moment by itself.
+        // The process may have just exited.
         let _ = kill_process(pid, Signal::KILL);
     }
 }
 
-/// What was asked for, and did not begin in its time.
+/// Tracks a probe whose start timed out and is still pending.
 #[derive(Default)]
 struct Late(Option<Task<()>>);
 
 impl Late {
-    /// The future's value, if it comes in time. One that comes later is given to
-    /// `end`: what nobody waits for any more has begun all the same. Until then
-    /// nothing else is asked for: each keeps one of the few connections that a
-    /// shim takes, and without one nobody can end its container.
+    /// Returns the future's value if it completes within `time`. A later value is passed to `end`,
+    /// because the abandoned probe still starts. No new future is polled until then: each holds one
+    /// of the shim's few connections, and stopping the container needs a free one.
     async fn in_time<T: Send + 'static>(
         &mut self,
         time: Duration,
@@ -347,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_of_the_command() {
+    fn parses_cmd_cmd_shell_and_none() {
         let shell = check(&["CMD-SHELL", "a && b"]).expect("is a check");
         assert_eq!(shell.command, ["/bin/sh", "-c", "a && b"]);
         assert_eq!((shell.interval, shell.retries), (INTERVAL, 2));
@@ -360,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_tells_its_age() {
+    fn parses_a_process_start_time_from_proc_stat() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 9 0 0 0 5 6 0 0 20 0 1 0 1234 8192 1";
         assert_eq!(begun_at(stat), Some(Duration::from_millis(12_340)));
         assert_eq!(begun_at(""), None);
@@ -368,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_begins_too_late_is_ended_before_anything_else_begins() {
+    fn a_late_probe_is_ended_before_the_next_one_starts() {
         let (begin, begins) = smol::channel::bounded(1);
         let (end, ended) = smol::channel::bounded(1);
         let mut late = Late::default();

@@ -1,5 +1,5 @@
-//! From an image's name to what a container takes from it. The store's calls
-//! block, so they go to the blocking pool.
+//! Resolves an image name to the configuration and layers that a container needs. The store's calls
+//! block, so they run on the blocking thread pool.
 
 use super::Executor;
 use super::ask::{Ask, Came};
@@ -12,13 +12,13 @@ use smol::future::or;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Between two looks whether a task is still wanted whose image is coming.
+/// Interval between checks that a task is still desired while its image is downloading.
 pub(super) const LOOK: Duration = Duration::from_millis(500);
 
 impl Executor {
-    /// The image of that name, and a hold that keeps it until the container's
-    /// record does. What a task lacks comes from other nodes; a user is told, and
-    /// pulls.
+    /// Resolves an image name. Also returns a hold that protects the image from removal until the
+    /// container's record does. For a task, a missing image is fetched from other nodes. A user
+    /// gets an error and must pull it.
     pub(super) async fn resolve_image(
         &self,
         name: &str,
@@ -31,7 +31,8 @@ impl Executor {
         };
         match (self.find_image(name, platform.clone()).await, task) {
             (Err(error), Some(task)) if error.kind == Kind::NotFound => {
-                // One that lost a layer is here, and may be a person's: it stays so.
+                // An image that lost a layer may have been added by a user, and must stay marked
+                // so.
                 let was_brought = self.was_brought(name, platform.clone()).await;
                 self.bring_image(name, platform.clone(), task).await?;
                 let (image, hold) = self.find_image(name, platform).await?;
@@ -45,8 +46,8 @@ impl Executor {
         }
     }
 
-    /// The same, of the own store only. One that lost a layer is none: whoever would
-    /// have it come does so again.
+    /// Resolves an image in the local store only. An image that lost a layer counts as missing, so
+    /// that the caller fetches it again.
     pub(super) async fn find_image(
         &self,
         name: &str,
@@ -75,7 +76,7 @@ impl Executor {
         .await
     }
 
-    /// Waits for an image from other nodes, as long as the task is wanted.
+    /// Waits for an image from other nodes, for as long as the task is still desired.
     async fn bring_image(
         &self,
         name: &str,
@@ -112,8 +113,8 @@ impl Executor {
         }
     }
 
-    /// Lets images go that were removed by force while a container, now gone,
-    /// used them. Costs nothing where there are none.
+    /// Deletes images that were force-removed while a container used them, once that container is
+    /// gone. This is cheap if there are none.
     pub(super) async fn collect_images(&self) {
         let used = self.image_uses().into_iter().map(|one| one.image).collect();
         let images = self.0.images.clone();
@@ -122,7 +123,7 @@ impl Executor {
         }
     }
 
-    /// The folders of an image's layers, lowest first.
+    /// Returns the directories of an image's layers, lowest first.
     pub(super) async fn layers(&self, image_id: &str) -> Result<Vec<PathBuf>> {
         let id = image_id
             .parse()
@@ -132,7 +133,7 @@ impl Executor {
     }
 }
 
-/// What a container says that an image of it can say, too: both use Docker's words.
+/// Converts a container's configuration to an image's. Both use Docker's JSON field names.
 pub(super) fn defaults(config: &Config) -> Result<ContainerDefaults> {
     let words = serde_json::to_value(config).and_then(serde_json::from_value);
     let mut defaults: ContainerDefaults =
@@ -141,7 +142,7 @@ pub(super) fn defaults(config: &Config) -> Result<ContainerDefaults> {
     Ok(defaults)
 }
 
-/// What the image says of its containers, in the create call's words.
+/// Converts an image's configuration to that of a container create request.
 pub(super) fn config(image: &ContainerDefaults) -> Config {
     let keys = |map: &std::collections::BTreeMap<String, skep_images::Empty>| {
         map.keys().map(|key| (key.clone(), Empty {})).collect()
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_image_says_comes_back_from_its_container() {
+    fn image_config_round_trips_through_the_container_config() {
         let image = ContainerDefaults {
             user: "app".into(),
             env: vec!["A=1".into()],

@@ -1,17 +1,15 @@
-//! What the node's containers are, on disk: one log for all their records.
+//! An append-only log of the node's container records, in `node/containers/log`.
 //!
-//! Owns `node/containers/log`. A record in a file of its own costs a card a
-//! block and an inode, and a promise about it three commits of the file
-//! system's journal; a place in a log whose blocks are there beforehand costs
-//! its own bytes, and the promise one flush. An entry is JSON without what is
-//! as by default, deflated: half a kilobyte.
+//! A file per record would cost a block and an inode, and making it durable would take three
+//! commits of the file system's journal. An entry in a preallocated log costs only its own bytes
+//! and one flush. Each entry is deflated JSON without default values, about 500 bytes.
 //!
-//! Invariants: the last entry of a container counts; what was written durably
-//! is read back whole after a power cut, and nothing that comes later in the
-//! file can hide it; what was not may be gone from some entry on. Folders of
-//! containers without a record are nobody's.
-//!
-//! Does not know: what a record means, containers' folders and states.
+//! Invariants:
+//! - The last entry for a container wins.
+//! - A synced entry is read back intact after a power failure, and nothing later in the file can
+//!   hide it.
+//! - Unsynced entries may be lost from some point in the file onwards.
+//! - A container directory without a record is an orphan.
 
 use super::record::Record;
 use crate::disk::Durability;
@@ -27,11 +25,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// A log smaller than this is never written anew: it is one piece of the
-/// pre-allocated file. Bytes.
+/// A log smaller than this many bytes is never compacted. This is one preallocation unit of the
+/// file.
 const COMPACT_FLOOR_BYTES: u64 = 256 << 10;
 
-/// Largest entry that is read, bytes: the API takes requests of 4 MiB.
+/// Maximum decompressed size of an entry, in bytes. The API accepts requests of up to 4 MiB.
 const ENTRY_BYTES_MAX: u64 = 16 << 20;
 
 pub(super) struct Ledger {
@@ -42,19 +40,18 @@ pub(super) struct Ledger {
 struct Inner {
     log: Log,
     journal: Journal,
-    /// A write failed: the file is read and written anew before the next.
+    /// A write failed, so the file must be reread and rewritten before the next one.
     is_doubtful: bool,
 }
 
-/// What the ledger held at the start.
+/// The records found at startup, by container ID.
 pub(super) type Inherited = BTreeMap<String, Result<Record>>;
 
-/// By container id, in no order of time.
+/// The latest entry of each container, by container ID.
 type Entries = BTreeMap<String, Value>;
 
 impl Ledger {
-    /// Opens the ledger in `folder` and reads every container's record, or why
-    /// it cannot be read, by its id.
+    /// Opens the log in `folder`. Returns each container's record or its parse error, by ID.
     pub(super) fn open(folder: &Path) -> Result<(Self, Inherited)> {
         let (inner, entries) = Inner::open(folder)?;
         let default = value(&Record::default())?;
@@ -73,20 +70,20 @@ impl Ledger {
         Ok((ledger, records))
     }
 
-    /// Keeps a container's record in the place of its older one.
+    /// Stores a container's record, replacing any older one.
     pub(super) fn put(&self, record: &Record, durability: Durability) -> Result<()> {
         let entry = lean(value(record)?, &value(&Record::default())?);
         self.append(&entry, durability)
     }
 
-    /// Forgets a container.
+    /// Removes a container's record.
     pub(super) fn remove(&self, id: &str, durability: Durability) -> Result<()> {
         self.append(&Value::from(id), durability)
     }
 
     fn append(&self, entry: &Value, durability: Durability) -> Result<()> {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        // With the lock: deflating takes 300 kB, once and not for each of many.
+        // Compress under the lock, so that only one 300 kB encoder exists at a time.
         let bytes = packed(entry)?;
         if inner.is_doubtful || inner.journal.is_bloated(COMPACT_FLOOR_BYTES) {
             let (mut fresh, entries) = Inner::open(&self.folder)?;
@@ -107,9 +104,8 @@ impl Inner {
         let (log, bytes) = Log::open(folder)?;
         let (recovery, damage) = Journal::recover_begin(journal::Log::Node, &bytes);
         if let Some(damage) = damage {
-            // Entries that were not synced may reach the disk in any order: a
-            // power cut can leave a later one without an earlier one. What was
-            // promised comes before both.
+            // Unsynced entries may reach the disk in any order, so a power failure can leave a
+            // later one without an earlier one. All synced entries come before both.
             log::warn!(
                 "{}: not read from byte {} on: {}",
                 folder.display(),
@@ -135,14 +131,14 @@ impl Inner {
             is_doubtful: false,
         };
         if is_torn && let Err(error) = inner.compact(&entries) {
-            // What is there is known all the same.
+            // The entries that were read are still usable.
             log::error!("{}: {error}", folder.display());
             inner.is_doubtful = true;
         }
         Ok((inner, entries))
     }
 
-    /// Writes only what counts.
+    /// Rewrites the log with only the live entries.
     fn compact(&mut self, entries: &Entries) -> Result<()> {
         let payloads: Vec<Vec<u8>> = entries.values().map(packed).collect::<Result<_>>()?;
         let payloads: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
@@ -169,7 +165,8 @@ impl Inner {
     }
 }
 
-/// Random: old bytes behind a file's end cannot pose as its next entry.
+/// Returns a random first sequence number, so that stale bytes past the end of the log cannot pass
+/// as its next entry.
 fn first_number() -> Result<u64> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
@@ -193,7 +190,8 @@ fn value(record: &Record) -> Result<Value> {
     serde_json::to_value(record).map_err(|e| Error::internal(format!("record: {e}")))
 }
 
-/// What of `value` is not as in `default`. Lists go as a whole.
+/// Removes the fields of `value` that equal those in `default`. Lists are kept or removed as a
+/// unit.
 fn lean(value: Value, default: &Value) -> Value {
     match (value, default) {
         (Value::Object(fields), Value::Object(defaults)) => fields
@@ -211,8 +209,8 @@ fn lean(value: Value, default: &Value) -> Value {
     }
 }
 
-/// The other way: `value` with what only `default` has. What a later version
-/// adds to records is filled in by it, too.
+/// Reverses `lean`: adds the fields that only `default` has. This also fills in fields that later
+/// versions add to records.
 fn filled(value: Value, default: &Value) -> Value {
     match (value, default) {
         (Value::Object(mut fields), Value::Object(defaults)) => {
@@ -272,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_entry_counts_and_nothing_of_it_is_lost() {
+    fn the_last_entry_wins_and_round_trips_completely() {
         let place = place("last");
         let (ledger, none) = Ledger::open(&place.0).expect("opens");
         assert!(none.is_empty());
@@ -292,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_small_and_the_file_does_not_grow_for_ever() {
+    fn compaction_bounds_the_file_size() {
         let place = place("small");
         let (ledger, _) = Ledger::open(&place.0).expect("opens");
         for round in 0..2000 {
@@ -312,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_hole_is_dropped_and_what_comes_before_it_stays() {
+    fn entries_after_a_hole_are_dropped_and_earlier_ones_are_kept() {
         for (hole, kept) in [(false, 3), (true, 1)] {
             let place = place(&format!("hole-{hole}"));
             let (ledger, _) = Ledger::open(&place.0).expect("opens");

@@ -1,9 +1,8 @@
-//! Docker's links: who knows whom by name on the default bridge, which has no
-//! names of its own. What comes of it stands in hosts files, and those are the
-//! network's.
+//! Docker's legacy `--link`, which gives containers names on the default bridge, where there is no
+//! DNS. The network module writes the resulting hosts files.
 //!
-//! A link is kept as `ID:ALIAS`, by the full id, so that another name changes
-//! nothing. Docker's variables for linked containers are not set: it gives them up.
+//! A link is stored as `ID:ALIAS` with the full container ID, so renames do not affect it. Docker's
+//! environment variables for linked containers are not set, because Docker is dropping them.
 
 use super::Executor;
 use super::container::Container;
@@ -12,12 +11,12 @@ use crate::error::{Error, Result};
 use skep_control::model::HostConfig;
 use std::sync::Arc;
 
-/// The default network, as `NetworkMode` says it.
+/// The `NetworkMode` values that mean the default network.
 const DEFAULT: [&str; 3] = ["", "default", "bridge"];
 
 impl Executor {
-    /// Finds out whom the links of a new container mean. On a user's network they
-    /// are its endpoint's instead.
+    /// Resolves the links of a new container to container IDs. On a user-defined network, links
+    /// belong to the endpoint instead.
     pub(super) fn resolve_links(&self, host: &mut HostConfig) -> Result<()> {
         let asked = std::mem::take(&mut host.links);
         let mode = host.network_mode.as_str();
@@ -40,7 +39,7 @@ impl Executor {
 
     fn resolve_link(&self, link: &str) -> Result<String> {
         let (name, alias) = parse(link)?;
-        // Of what is not found, clients believe that it is the image.
+        // Not a 404, which clients would take to mean that the image is missing.
         let unknown = |e: Error| {
             let message = format!("could not get container for {name}: {}", e.message);
             Error::invalid(message)
@@ -61,7 +60,8 @@ impl Executor {
         Ok(format!("{}:{alias}", other.id))
     }
 
-    /// Inspect has Docker's form: `/db:/web/alias`. Who is gone is left out.
+    /// Converts links to the form of Docker's inspect output, `/db:/web/alias`. Links to removed
+    /// containers are omitted.
     pub(super) fn name_links(&self, copy: &mut backend::Container) {
         let links = std::mem::take(&mut copy.create.host.links);
         let named = links.iter().filter_map(|link| {
@@ -72,7 +72,7 @@ impl Executor {
         copy.create.host.links = named.collect();
     }
 
-    /// Takes a link away by its alias; whom it means stays.
+    /// Removes the link with the given alias. The linked container is not affected.
     pub(crate) async fn unlink(&self, wanted: &str, alias: &str) -> Result<()> {
         let container = self.find(wanted)?;
         let _serial = container.serial.lock().await;
@@ -89,8 +89,8 @@ impl Executor {
         Ok(())
     }
 
-    /// A container has started, perhaps at another address, or has another name:
-    /// those that are linked to it follow.
+    /// Updates the hosts files of the containers that link to `changed`, after it was renamed or
+    /// started, possibly with a new address.
     pub(super) fn tell_linked(&self, changed: &Container) {
         let to_it = format!("{}:", changed.id);
         let is_linked = |other: &Arc<Container>| {
@@ -109,7 +109,7 @@ impl Executor {
         self.write_links(container).await;
     }
 
-    /// The hosts file of a container that runs follows its links.
+    /// Rewrites a running container's hosts file to match its links.
     async fn write_links(&self, container: &Arc<Container>) {
         let links = {
             let life = container.life();
@@ -132,14 +132,14 @@ fn is_on_default(container: &Container) -> bool {
         || create.networking.endpoints_config.contains_key("bridge")
 }
 
-/// Name and alias of `NAME[:ALIAS]`, or of what inspect says of a link.
+/// Parses `NAME[:ALIAS]`, or a link in inspect format, into name and alias.
 fn parse(link: &str) -> Result<(&str, &str)> {
     let (name, alias) = link.split_once(':').unwrap_or((link, link));
     let (name, alias) = match name.strip_prefix('/') {
         Some(name) => (name, alias.rsplit('/').next().unwrap_or(alias)),
         None => (name, alias),
     };
-    // It becomes a word of a hosts file.
+    // The alias is written to a hosts file as one field.
     let is_word = |c: char| !c.is_whitespace() && !":=/".contains(c);
     if name.is_empty() || alias.is_empty() || !alias.chars().all(is_word) {
         return Err(Error::invalid(format!("bad format for links: {link}")));
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_said_in_three_forms() {
+    fn parses_three_link_forms_and_rejects_malformed_ones() {
         for (link, wanted) in [
             ("db", ("db", "db")),
             ("db:data", ("db", "data")),

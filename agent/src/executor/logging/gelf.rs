@@ -1,4 +1,4 @@
-//! The options of the `gelf` log driver. They and their errors are Docker's.
+//! Options of the `gelf` log driver. The options and error messages match Docker's.
 
 use super::{Address, chosen, hostname};
 use crate::error::{Error, Result};
@@ -13,7 +13,7 @@ pub(super) const OPTIONS: &[&str] = &[
     "gelf-tcp-max-reconnect",
     "gelf-tcp-reconnect-delay",
 ];
-/// Docker's default: the fastest.
+/// Docker's default compression level, which is the fastest.
 const LEVEL_DEFAULT: u32 = 1;
 
 pub(super) struct Settings {
@@ -74,7 +74,7 @@ impl Settings {
         Ok(Self { host, framing })
     }
 
-    /// Resolves the server, and collects the fields of every message. Blocks.
+    /// Resolves the server and collects the fields that every message includes. Blocks.
     pub(super) fn open(self, record: &Record, tag: String) -> Result<(Place, Form), String> {
         let address = Address::Net(self.host, self.framing == GelfFraming::Stream);
         let place = address.reach(&Labels::new());

@@ -1,6 +1,6 @@
-//! What a container's log options mean: how much the ring keeps, what every
-//! line is labelled with, and which log server gets it too. Drivers, options
-//! and refusals are Docker's.
+//! Parses a container's log options: the size of the local log ring, the attributes of each line,
+//! and the log server that also receives the lines. Drivers, options and error messages match
+//! Docker's.
 
 mod gelf;
 
@@ -19,25 +19,24 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Bytes that wait for a log server before the container does.
+/// Bytes buffered for a log server before the container's writes block.
 const WAITING_BYTES: usize = 64 << 10;
-/// The same of a container that never waits, unless `max-buffer-size` says
-/// otherwise: Docker's.
+/// Docker's default for `max-buffer-size`, the buffer size in non-blocking mode, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
-/// What `max-buffer-size` may say at most: a shim is a small process.
+/// Upper limit for `max-buffer-size`, in bytes, which keeps the shim small.
 const BUFFER_BYTES_MAX: u64 = 64 << 20;
-/// How long a log server may take to answer at a container's start.
+/// Timeout for connecting to a log server when a container starts.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where the journal listens.
+/// The socket of the systemd journal.
 const JOURNAL: &str = "/run/systemd/journal/socket";
-/// Where a node's own syslog listens, the first that is there.
+/// Candidate sockets of the local syslog. The first one that accepts a connection is used.
 const SYSLOGS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 const SYSLOG_PORT: u16 = 514;
-/// The facility of system daemons.
+/// The syslog facility for system daemons.
 const DAEMON: u8 = 3;
-/// Named where a node has no authorities in any place: what is missing.
+/// Fallback path if the host has no CA bundle, so that the error names a missing file.
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
-/// By number.
+/// Syslog facility names, indexed by number.
 const FACILITIES: [&str; 24] = [
     "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv",
     "ftp", "", "", "", "", "local0", "local1", "local2", "local3", "local4", "local5", "local6",
@@ -46,7 +45,7 @@ const FACILITIES: [&str; 24] = [
 
 const RING: &[&str] = &["max-file", "max-size", "compress"];
 const CHOSEN: &[&str] = &["labels", "labels-regex", "env", "env-regex", "tag"];
-/// Of drivers whose lines are kept here besides, to be read.
+/// Options for the local copy that remote drivers keep so that logs can be read.
 const CACHE: &[&str] = &[
     "cache-disabled",
     "cache-max-size",
@@ -63,7 +62,7 @@ const SYSLOG: &[&str] = &[
     "syslog-tls-skip-verify",
 ];
 
-/// Whether the options can be meant, and how much is kept; asks nobody.
+/// Validates the options and returns the size limits of the local ring. Contacts no server.
 pub(super) fn ring(config: &LogConfig) -> Result<Options> {
     let kind = match config.kind.as_str() {
         "" => "json-file",
@@ -103,14 +102,13 @@ pub(super) fn ring(config: &LogConfig) -> Result<Options> {
     sizes(&config.config)
 }
 
-/// Whether the lines are here to be read, wherever else they go.
+/// Returns whether the logs are kept locally and can be read.
 pub(super) fn is_kept(config: &LogConfig) -> bool {
     config.kind != "none" && !is_uncached(&config.config)
 }
 
-/// Whether files that are full are packed. Only where somebody asks for it, also
-/// with drivers where Docker's default is to: it writes each line twice, and cards
-/// wear.
+/// Returns whether rotated log files are compressed. This is opt-in, even for drivers where Docker
+/// enables it by default, because it writes each line twice and wears SD cards.
 pub(super) fn is_packed(config: &LogConfig) -> bool {
     let key = match config.kind.as_str() {
         "" | "json-file" | "local" => "compress",
@@ -145,7 +143,7 @@ fn sizes(options: &Labels) -> Result<Options> {
     Ok(ring)
 }
 
-/// How many bytes may wait, and whether the container then waits, too.
+/// Returns the buffer size in bytes, and whether the container blocks when the buffer is full.
 fn buffer(options: &Labels) -> Result<(usize, bool)> {
     let blocks = match options.get("mode").map_or("", String::as_str) {
         "" | "blocking" => true,
@@ -171,11 +169,11 @@ fn buffer(options: &Labels) -> Result<(usize, bool)> {
     Ok((bytes.min(BUFFER_BYTES_MAX) as usize, false))
 }
 
-/// The same for a container that is about to start, with the log server that
-/// its lines go to. Blocking: resolves names, and tries to reach the server.
+/// Returns the log options of a container that is about to start, including its log server. Blocks
+/// while it resolves names and connects to the server.
 ///
 /// # Errors
-/// Docker's when there is none: the container does not start then.
+/// Returns Docker's error if the server is unreachable. The container then does not start.
 pub(super) fn open(record: &Record, json_log: Option<PathBuf>) -> Result<Options> {
     let config = &record.create.host.log_config;
     let mut options = ring(config)?;
@@ -226,9 +224,9 @@ fn hostname() -> String {
     kernel.nodename().to_string_lossy().into_owned()
 }
 
-/// Seconds that this node's time is ahead of UTC now.
+/// Returns the local time zone's current offset from UTC, in seconds.
 fn utc_offset() -> i32 {
-    // The type is one that musl is about to change: left to be inferred.
+    // The type is inferred because `time_t` is about to change for musl.
     let seconds = super::now().seconds() as _;
     // SAFETY: all-zero is a valid `tm`: integers and a null name.
     let mut tm: libc::tm = unsafe { std::mem::zeroed() };
@@ -249,7 +247,7 @@ fn journal() -> Result<Place, String> {
     }
 }
 
-/// What Docker tells the journal of a container.
+/// Returns the journal fields that Docker sets for a container.
 fn fields(record: &Record, tag: &str) -> Vec<(String, String)> {
     let id = record.id.as_str();
     let own = [
@@ -278,15 +276,15 @@ fn fields(record: &Record, tag: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Where syslog is to be found, as the option says it.
+/// A parsed log server address.
 #[derive(Debug, PartialEq)]
 enum Address {
-    /// The node's own.
+    /// The host's local syslog.
     Local,
     Unix(PathBuf),
-    /// `HOST:PORT`, and whether it is by TCP.
+    /// `HOST:PORT`, and true for TCP or false for UDP.
     Net(String, bool),
-    /// The same by TCP, encrypted.
+    /// `HOST:PORT`, over TCP with TLS.
     Tls(String),
 }
 
@@ -322,7 +320,7 @@ fn address(options: &Labels) -> Result<Address> {
 }
 
 impl Address {
-    /// Who listens there.
+    /// Resolves the address and, except for UDP, checks that a server accepts connections.
     fn reach(&self, options: &Labels) -> Result<Place, String> {
         match self {
             Self::Local => {
@@ -362,7 +360,7 @@ fn resolve(kind: &str, host: &str) -> Result<SocketAddr, String> {
     addr.ok_or_else(|| format!("dial {kind} {host}: no such host"))
 }
 
-/// Whom the options believe; without any, whom this node believes.
+/// Builds the TLS settings from the options. Without a CA option, the host's CA bundle is used.
 fn trust(host: &str, options: &Labels) -> Trust {
     let file = |name: &str| {
         let path = options.get(name).filter(|path| !path.is_empty());
@@ -373,7 +371,7 @@ fn trust(host: &str, options: &Labels) -> Trust {
     let (cert, key) = (file("syslog-tls-cert"), file("syslog-tls-key"));
     Trust {
         name: name.trim_matches(['[', ']']).to_owned(),
-        // Docker's asks whether it is there, not what it says.
+        // As in Docker, the option's presence disables verification, whatever its value.
         ca: match options.contains_key("syslog-tls-skip-verify") {
             true => None,
             false => Some(authority().unwrap_or_else(|| AUTHORITIES.into())),
@@ -395,13 +393,13 @@ fn unix(path: &Path) -> io::Result<Place> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     match net::connect(&socket, &SocketAddrUnix::new(path)?) {
-        // Who accepts nobody now is there all the same, and may never do.
+        // `EAGAIN` means a full backlog. The server exists but may never accept, so do not wait.
         Ok(()) | Err(Errno::AGAIN) => Ok(Place::Stream(path.to_owned())),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Go's words: no number, no capital.
+/// Formats an error as Go does: in lower case and without the error number.
 fn text(error: &io::Error) -> String {
     let text = error.to_string().to_lowercase();
     let end = text.find(" (os error").unwrap_or(text.len());
@@ -435,7 +433,7 @@ fn short(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
 }
 
-/// The tag that a container's lines have.
+/// Expands the `tag` option's template, or `default` if the option is not set.
 fn tag(record: &Record, default: &str) -> Result<String, String> {
     let config = &record.create.config;
     let image = record.image_id.trim_start_matches("sha256:");
@@ -473,7 +471,7 @@ fn tag(record: &Record, default: &str) -> Result<String, String> {
     filled.map_err(|why| format!("template: log-tag: {why}"))
 }
 
-/// What the options choose to be said of a container with each line.
+/// Returns the attributes that the options add to each log line.
 pub(super) fn attributes(record: &Record) -> Labels {
     let mut attributes = chosen(record);
     if let Ok(tag) = tag(record, "")
@@ -484,7 +482,8 @@ pub(super) fn attributes(record: &Record) -> Labels {
     attributes
 }
 
-/// Labels and variables by name, and by regular expression.
+/// Returns the labels and environment variables that the options select by name or regular
+/// expression.
 fn chosen(record: &Record) -> Labels {
     let config = &record.create.config;
     let options = &record.create.host.log_config.config;
@@ -510,7 +509,7 @@ fn chosen(record: &Record) -> Labels {
     chosen
 }
 
-/// `10m`, `1g`, `500k`, `1048576`, in powers of 1024 as Docker reads them.
+/// Parses a size such as `10m`, `1g`, `500k` or `1048576`, in powers of 1024 as Docker does.
 fn size(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let lower = lower
@@ -541,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_packed_where_somebody_asks_for_it() {
+    fn rotated_files_are_compressed_only_on_request() {
         for (kind, options, wanted) in [
             ("", &[][..], false),
             ("json-file", &[("compress", "true")], true),
@@ -554,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_dockers() {
+    fn options_and_errors_match_docker() {
         let read = ring(&config(
             "json-file",
             &[("max-size", "10m"), ("max-file", "3")],
@@ -618,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn syslog_is_where_the_address_says() {
+    fn parses_syslog_addresses_and_facilities() {
         for (text, wanted) in [
             ("tcp://logs", Address::Net("logs:514".into(), true)),
             (
@@ -645,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_believed_as_the_options_say() {
+    fn tls_settings_follow_the_syslog_options() {
         let mut options = Labels::from([("syslog-tls-ca-cert".into(), "/ca.pem".into())]);
         let mut wanted = Trust {
             name: "fd00::1".into(),
@@ -681,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_accepts_nobody_holds_up_no_start() {
+    fn a_syslog_server_that_never_accepts_does_not_block_a_start() {
         let name = format!("skep-logging-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
         let _ = std::fs::remove_file(&path);
@@ -691,7 +690,7 @@ mod tests {
         let address = SocketAddrUnix::new(&path).expect("it is short");
         net::bind(&server, &address).expect("the place is free");
         net::listen(&server, 0).expect("it is bound");
-        // More than wait to be accepted.
+        // More connections than the backlog holds.
         for _ in 0..4 {
             let place = unix(&path).expect("it is there");
             assert_eq!(place, Place::Stream(path.clone()));
@@ -702,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_are_what_the_options_choose() {
+    fn attributes_and_tags_follow_the_options() {
         let options = [
             ("labels", "a,c"),
             ("env", "X"),
@@ -730,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journals_fields_are_dockers() {
+    fn journal_fields_match_docker() {
         let fields = Labels::from_iter(fields(&record(&[("labels", "a"), ("env", "X")]), "t"));
         for (name, value) in [
             ("CONTAINER_ID", "0123456789ab"),
