@@ -1,21 +1,20 @@
-//! Changes → what `/events` tells, judged against the tables before them; and
-//! what no table says: which nodes are there, and who leads.
+//! Produces the events of `/events`. Most come from comparing a change with the cluster state
+//! before it. Node liveness and leadership are not in that state and are tracked separately.
 
 use crate::model::*;
 use crate::state::{Change, State};
 use crate::touched::Touched;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// It takes a manager so long to hear of every node, in milliseconds, when it has
-/// just started, or had no leader for as long: that one is there is no news then.
+/// Time that a manager needs to discover every node after it starts or has been without a leader
+/// for this long, in milliseconds. Nodes that first appear in this period cause no event.
 const SETTLE_MS: u64 = 10_000;
 
-/// A manager that heard of no leader for so long, in milliseconds, may have been
-/// cut off itself, and takes the living for dead until it hears them again. Most
-/// elections are over sooner.
+/// A manager without a leader for this many milliseconds may have been isolated itself, and
+/// considers live nodes down until it reaches them again. Most elections finish sooner.
 const CUT_OFF_MS: u64 = 2_000;
 
-/// The event of one change, if it has one.
+/// Returns the event for a change, if it has one.
 pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<Event> {
     let make = |kind, action, id: &str, attributes| {
         Some(Event {
@@ -86,21 +85,21 @@ pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<E
     }
 }
 
-/// What a manager has told of what it sees itself. All of them do, so that
-/// nothing is told again by who leads next.
+/// Tracks the node states and the leader that this manager has reported as events. Every manager
+/// does this, so that a new leader does not repeat events.
 #[derive(Debug)]
 pub(crate) struct Sightings {
-    /// Who is there and who is not, as it was told last.
+    /// The last reported state of each node.
     states: BTreeMap<NodeId, NodeState>,
     leader: Option<NodeId>,
-    /// It hears of no leader since then.
+    /// Since when no leader has been known.
     unled_since: Option<Millis>,
     settled_at: Millis,
-    /// Seemed to be gone when there was a leader again, and may be there: nothing
-    /// is told of them until then.
+    /// Nodes that appeared down when a leader was found again, but may be up. They cause no events
+    /// until `doubts_until`.
     doubted: BTreeSet<NodeId>,
     doubts_until: Millis,
-    /// Who may be in another state than was told.
+    /// Nodes whose state may differ from the reported one.
     touched: Touched,
 }
 
@@ -117,13 +116,13 @@ impl Sightings {
         }
     }
 
-    /// Those may be there again, or not any more.
+    /// Marks the state of `nodes` as possibly changed.
     pub(crate) fn touch(&mut self, nodes: &Touched) {
         self.touched.add(nodes);
     }
 
-    /// What is news now, where `seen` says how a node is. Without a leader
-    /// there is none: this manager may be the one that is cut off.
+    /// Returns the new events. `seen` gives a node's current state. Returns none without a leader,
+    /// because this manager may be the isolated one.
     pub(crate) fn look(
         &mut self,
         (now, time): (Millis, WallTime),
@@ -157,7 +156,7 @@ impl Sightings {
         events
     }
 
-    /// Of the first leader that it hears of it tells nothing: that is no news.
+    /// Returns the events for a leader change. The first leader that is seen causes none.
     fn follow(&mut self, time: WallTime, state: &State, leader: &NodeId) -> Vec<Event> {
         if self.leader.as_ref() == Some(leader) {
             return Vec::new();
@@ -194,9 +193,9 @@ impl Sightings {
             let new = seen(id);
             let is_other = match new {
                 NodeState::Ready => old != new,
-                // Who was never there is not gone.
+                // A node that was never seen up causes no down event.
                 NodeState::Down => old == NodeState::Ready,
-                // It is waited for: it comes back, or is down soon.
+                // Transitional states: the node soon becomes ready or down.
                 NodeState::Unknown | NodeState::Disconnected => false,
             };
             if !is_other {
@@ -220,7 +219,7 @@ impl Sightings {
     }
 }
 
-/// What is seen of a node has changed: what, from what, and to what.
+/// Builds a node update event from (attribute, old value, new value) triples.
 fn sighting(node: &Node, time: WallTime, changes: &[(&str, &str, &str)]) -> Event {
     let mut attributes = named(name(node));
     for (what, old, new) in changes {
@@ -235,7 +234,7 @@ fn sighting(node: &Node, time: WallTime, changes: &[(&str, &str, &str)]) -> Even
     }
 }
 
-/// The same of a manager, in Docker's other words.
+/// Returns Docker's manager reachability for a node state.
 fn reachability(state: NodeState) -> &'static str {
     match state {
         NodeState::Unknown => "unknown",
@@ -244,7 +243,7 @@ fn reachability(state: NodeState) -> &'static str {
     }
 }
 
-/// What its operator calls a node, or else it itself.
+/// Returns the name in the node's spec, or else its hostname.
 fn name(node: &Node) -> &str {
     match node.spec.name.as_str() {
         "" => node.description.hostname.as_str(),
@@ -319,7 +318,7 @@ mod tests {
     const UP: NodeState = NodeState::Ready;
     const GONE: NodeState = NodeState::Down;
 
-    /// A manager that looks at itself, at another manager and at a worker.
+    /// A manager that observes itself, another manager and a worker.
     struct Watch {
         state: State,
         sightings: Sightings,
@@ -327,7 +326,7 @@ mod tests {
     }
 
     impl Watch {
-        /// It has looked for a while, and everybody was there.
+        /// Returns an observer that has seen all nodes up and is past its settling time.
         fn settled() -> Self {
             let rows = vec![row("m1", Some(1)), row("m2", Some(2)), row("w", None)];
             let mut state = State::default();
@@ -342,7 +341,7 @@ mod tests {
             watch
         }
 
-        /// What it tells when `leader` leads, and the three are like that.
+        /// Returns the events emitted for this leader and these states of the three nodes.
         fn tells(&mut self, leader: Option<&str>, states: [NodeState; 3]) -> Vec<String> {
             self.sightings.touch(&Touched::all());
             let leader = leader.map(NodeId::from);
@@ -377,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_demoted_is_a_manager_until_it_is_put_out() {
+    fn the_role_event_is_emitted_when_a_manager_loses_its_raft_id() {
         let mut state = State::default();
         state.apply(1, WallTime(1), vec![row("m", Some(1))]);
         let out = row("m", None);
@@ -392,9 +391,9 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_and_comes_back_is_told_of_once_each() {
+    fn a_node_going_down_and_returning_emits_one_event_each() {
         let (mut watch, leader) = (Watch::settled(), Some("m1"));
-        // It is waited for first.
+        // The node is `Unknown` first.
         watch.tells_nothing(leader, [UP, UP, NodeState::Unknown]);
         let gone = "w name=host-w state.new=down state.old=ready";
         assert_eq!(watch.tells(leader, [UP, UP, GONE]), [gone]);
@@ -410,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_is_told_of_and_what_is_known_is_not_told_again() {
+    fn a_leader_change_emits_events_without_repeating_known_states() {
         let mut watch = Watch::settled();
         assert_eq!(watch.tells(Some("m1"), [UP, UP, GONE]).len(), 1);
         watch.tells_nothing(None, [GONE, UP, GONE]);
@@ -424,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_cut_off_for_a_moment_hears_the_others_first() {
+    fn a_briefly_isolated_manager_delays_down_events() {
         let (mut watch, leader) = (Watch::settled(), Some("m1"));
         watch.tells_nothing(None, [GONE, UP, GONE]);
         watch.now = watch.now.plus(CUT_OFF_MS);
@@ -436,11 +435,11 @@ mod tests {
     }
 
     #[test]
-    fn who_was_cut_off_itself_takes_nobody_for_gone() {
+    fn a_manager_emits_no_down_events_after_a_long_isolation() {
         let (mut watch, leader) = (Watch::settled(), Some("m1"));
         watch.tells_nothing(None, [GONE, UP, GONE]);
         watch.now = watch.now.plus(SETTLE_MS);
-        // It hears of one after the other again, and then that one goes.
+        // It rediscovers the nodes one by one, and then the worker really goes down.
         watch.tells_nothing(leader, [UP, UP, GONE]);
         watch.tells_nothing(leader, [UP; 3]);
         assert_eq!(watch.tells(leader, [UP, UP, GONE]).len(), 1);

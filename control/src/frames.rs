@@ -1,55 +1,54 @@
-//! Frames of the cluster's networks, as nodes bring them to each other in
-//! datagrams: where no VXLAN is to be had, or where nobody is to read them.
+//! Encodes overlay Ethernet frames as QUIC datagrams, for when VXLAN is unavailable or the
+//! traffic must be encrypted.
 //!
 //! ```text
-//!   whole   1 | network, 3 bytes | frame
-//!   piece   2 | network, 3 bytes | frame's number, 2 | piece's, 1 | last piece's, 1 | bytes
+//!   whole     1 | VNI, 3 bytes | frame
+//!   fragment  2 | VNI, 3 bytes | frame number, 2 | index, 1 | last index, 1 | bytes
 //! ```
 //!
-//! Numbers are big-endian; the version is that of the connection.
+//! Numbers are big-endian. The format version is that of the connection.
 //!
-//! **Invariants:** what is read again is what was written, or nothing; whoever
-//! sends makes its reader hold [`FRAMES_IN_PIECES`] frames at most. This module
-//! does not know what a frame says, nor who may send it.
+//! Invariants: a frame is decoded exactly as it was written, or not at all. A sender can
+//! make the reader buffer at most [`FRAMES_IN_PIECES`] frames. This module neither inspects
+//! frames nor authorizes senders.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
-/// Largest frame, in bytes: the largest MTU that a kernel takes, and an
-/// Ethernet header with a VLAN's tag.
+/// Maximum frame size in bytes: the kernel's largest MTU plus an Ethernet header with a VLAN tag.
 pub const FRAME_MAX: usize = 65_535 + 18;
 
-/// Bytes before a whole frame.
+/// Header size of an unfragmented frame, in bytes.
 pub const HEADER: usize = 4;
 
-/// Frames of one peer of which some pieces are there: datagrams overtake each
-/// other by a few, and what is older has lost a piece.
+/// Maximum number of partly received frames per peer. Datagrams are reordered only slightly, so an
+/// older frame has lost a fragment.
 pub const FRAMES_IN_PIECES: usize = 4;
 
-/// Bytes before a piece.
+/// Header size of a fragment, in bytes.
 const PIECE_HEADER: usize = HEADER + 4;
-/// Pieces of one frame: with the smallest datagram that QUIC has, of some 1150
-/// bytes, they hold the largest.
+/// Maximum fragments per frame. Enough for the largest frame in QUIC's smallest datagrams of about
+/// 1,150 bytes.
 const PIECES_MAX: usize = 64;
 
 const WHOLE: u8 = 1;
 const PIECE: u8 = 2;
 
-/// A frame, and the identifier of its network.
+/// An Ethernet frame and the VNI of its network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     pub vni: u32,
     pub bytes: Cow<'a, [u8]>,
 }
 
-/// A datagram that no node writes.
+/// The error for a datagram that is not a valid frame or fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a datagram that holds no frame")]
 pub struct Malformed;
 
-/// A frame as datagrams of at most `room` bytes, usually one. `number` tells
-/// the frame apart from the connection's last ones. Nothing comes of a frame
-/// larger than [`FRAME_MAX`], or of a room that no connection has.
+/// Encodes a frame as datagrams of at most `room` bytes, usually one. `number` distinguishes it
+/// from the connection's recent frames. Yields nothing if the frame exceeds [`FRAME_MAX`] or `room`
+/// is too small for it.
 pub fn datagrams(
     vni: u32,
     frame: &[u8],
@@ -74,7 +73,7 @@ pub fn datagrams(
             datagram.extend(network);
             if !is_whole {
                 datagram.extend(number.to_be_bytes());
-                // Both are below the largest number of pieces.
+                // Both are below `PIECES_MAX`, so they fit in a byte.
                 datagram.extend([index as u8, (count - 1) as u8]);
             }
             datagram.extend(piece);
@@ -82,35 +81,34 @@ pub fn datagrams(
         })
 }
 
-/// Bytes of each piece, the last one apart: about the same for all, so that
-/// none is lost more easily than the others.
+/// Returns the size of every fragment but the last. Fragments are about equal, so that none is more
+/// likely to be lost.
 fn even_share(length: usize, room: usize) -> usize {
     let count = length.div_ceil(room.max(1));
     length.div_ceil(count.max(1))
 }
 
-/// Reads what one connection brings.
+/// Decodes and reassembles the frames of one connection.
 #[derive(Debug, Default)]
 pub struct Reader {
-    /// The oldest first.
+    /// Incomplete frames, oldest first.
     partial: VecDeque<Partial>,
 }
 
-/// A frame of which some pieces are there.
+/// A partly received frame.
 #[derive(Debug)]
 struct Partial {
     vni: u32,
     number: u16,
-    /// `None`: it has not come.
+    /// The fragments by index. `None` if not received yet.
     pieces: Vec<Option<Vec<u8>>>,
 }
 
 impl Reader {
-    /// The frame that a datagram holds, or completes; `None`: pieces are
-    /// missing.
+    /// Returns the frame that `datagram` contains or completes, or `None` if fragments are missing.
     ///
     /// # Errors
-    /// When no node would have written it.
+    /// Fails if the datagram is malformed.
     pub fn read<'a>(&mut self, datagram: &'a [u8]) -> Result<Option<Frame<'a>>, Malformed> {
         let (&[kind, a, b, c], rest) = datagram.split_first_chunk().ok_or(Malformed)?;
         let vni = u32::from_be_bytes([0, a, b, c]);
@@ -196,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_read_as_they_are_written() {
+    fn frames_round_trip() {
         let mut reader = Reader::default();
         for length in [0, 1, 60, 1146, 1147, 1464, 1514, 9014, FRAME_MAX] {
             for room in [1150, 1416, 70_000] {
@@ -222,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_may_overtake_each_other_and_get_lost() {
+    fn reassembly_tolerates_reordered_and_lost_fragments() {
         let of = |number: u16| {
             let frame = frame(2000 + usize::from(number));
             datagrams(5, &frame, number, 1200).collect::<Vec<_>>()
@@ -235,7 +233,7 @@ mod tests {
             .map(|of| of.1.len())
             .collect();
         assert_eq!(lengths, [2002, 2001]);
-        // More halves than are kept: the oldest is given up.
+        // With more incomplete frames than the limit, the oldest is dropped.
         let halves: Vec<Vec<u8>> = (10..15).map(|number| of(number)[0].clone()).collect();
         assert!(read(&mut reader, &halves).is_empty());
         assert_eq!(reader.partial.len(), FRAMES_IN_PIECES);
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_writes_is_refused() {
+    fn rejects_malformed_datagrams() {
         let mut reader = Reader::default();
         for datagram in [
             &[][..],
@@ -259,7 +257,7 @@ mod tests {
         ] {
             assert_eq!(reader.read(datagram), Err(Malformed), "{datagram:?}");
         }
-        // Pieces that would be more than any frame.
+        // Fragments that together exceed `FRAME_MAX`.
         let mut piece = vec![2, 0, 0, 1, 0, 1, 0, 1];
         piece.resize(FRAME_MAX, 0);
         assert_eq!(reader.read(&piece), Ok(None));

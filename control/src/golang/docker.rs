@@ -1,16 +1,15 @@
-//! The functions that Docker adds to Go's, wherever it fills a template in for a
-//! user: by its client's `--format`, and for the tag of a container's log.
+//! The functions that Docker adds to Go templates, in the client's `--format` and in log tags.
 
 use super::Context;
 use super::functions::{go_text, kind, takes};
 use crate::json::Value;
 
-/// Knows them, and nothing more.
+/// A template context that provides only Docker's functions.
 #[derive(Clone, Copy, Debug)]
 pub struct Docker;
 
 impl Docker {
-    /// Their names, for [`super::Template::parse`].
+    /// The function names, for [`super::Template::parse`].
     pub const FUNCTIONS: &[&str] = &[
         "json", "split", "join", "title", "lower", "upper", "pad", "truncate",
     ];
@@ -88,7 +87,7 @@ fn title(text: &str) -> String {
     out
 }
 
-/// Room a template may ask for on one side, characters.
+/// Maximum padding on each side, in characters.
 const PAD_MAX: i64 = 1000;
 
 fn pad(text: &str, before: i64, after: i64) -> String {

@@ -1,12 +1,12 @@
-//! Filling a template in.
+//! Evaluates a parsed template.
 
 use super::functions::{self, kind, truth};
 use super::tree::{Kind, Node, Pipe, Term};
 use super::{Context, Fault, Missing};
 use crate::json::Value;
 
-/// Bytes that one run may make, each step of it counted as [`STEP_BYTES`]: a few
-/// words in a loop could fill the memory, or never end.
+/// Work budget of one execution, in bytes. Each step costs [`STEP_BYTES`]. Without it, a short loop
+/// could exhaust memory or never end.
 pub(super) const BYTES_MAX: usize = 32 << 20;
 const STEP_BYTES: usize = 64;
 
@@ -22,7 +22,7 @@ struct Evaluation<'d> {
     context: &'d dyn Context,
     variables: Vec<(String, Value)>,
     out: String,
-    /// Bytes that it may still make.
+    /// The remaining budget, in bytes.
     left: usize,
 }
 
@@ -311,7 +311,7 @@ impl Evaluation<'_> {
         found.map_err(|what| self.at(Some(term), &what))
     }
 
-    /// Counts what is made.
+    /// Charges `bytes` to the budget, and fails if it is exhausted.
     fn spend(&mut self, bytes: usize) -> Result<(), Fault> {
         match self.left.checked_sub(bytes) {
             Some(left) => {
@@ -343,7 +343,7 @@ impl Evaluation<'_> {
     }
 }
 
-/// The name of the field that a pipe is, if it is no more than one.
+/// Returns the last field name of a single-command pipeline, or an empty string.
 fn field_of(pipe: &Pipe) -> &str {
     match pipe.commands.as_slice() {
         [command] => command
@@ -354,13 +354,13 @@ fn field_of(pipe: &Pipe) -> &str {
     }
 }
 
-/// What reading a term takes, roughly, whatever comes of it.
+/// Estimates the cost of evaluating a term, excluding the size of its result.
 fn steps_of(term: &Term) -> usize {
     let fields = term.fields.iter().map(|name| STEP_BYTES + name.len());
     STEP_BYTES + fields.sum::<usize>()
 }
 
-/// What a copy of a value takes, roughly.
+/// Estimates the size of a copy of `value`, in bytes.
 fn bytes_of(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len(),

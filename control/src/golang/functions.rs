@@ -1,4 +1,4 @@
-//! The functions of templates that are Go's own.
+//! Go's built-in template functions.
 
 use crate::json::Value;
 use crate::units::significant;
@@ -24,8 +24,8 @@ pub(super) fn truth(value: &Value) -> bool {
     }
 }
 
-/// Whether a function needs none of the arguments behind this one: they may be
-/// what it guards, and wrong.
+/// Returns true if `and` or `or` short-circuits at this argument. Later arguments must not be
+/// evaluated, because they may be invalid.
 pub(super) fn decides(name: &str, argument: &Value) -> bool {
     match name {
         "and" => !truth(argument),
@@ -34,7 +34,7 @@ pub(super) fn decides(name: &str, argument: &Value) -> bool {
     }
 }
 
-/// A value's type, in Go's names.
+/// Returns the Go name of a value's type.
 pub fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "nil",
@@ -47,7 +47,7 @@ pub fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// A value as Go's `%v` prints it.
+/// Formats a value like Go's `%v`.
 pub fn go_text(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
@@ -73,10 +73,10 @@ pub fn go_text(value: &Value) -> String {
 
 type Called = Result<Value, String>;
 
-/// Whether a function that takes so many arguments was given as many.
+/// Checks that a function received `wanted` arguments.
 ///
 /// # Errors
-/// It was not, in Go's words.
+/// Returns Go's message for a wrong argument count.
 pub fn takes(name: &str, wanted: usize, arguments: &[Value]) -> Result<(), String> {
     let given = arguments.len();
     if given == wanted {
@@ -133,7 +133,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> Called {
     }
 }
 
-/// As a part of a query: a blank becomes a plus.
+/// Escapes `text` for a URL query. A space becomes `+`.
 fn query(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -168,7 +168,7 @@ fn index(arguments: &[Value]) -> Called {
         value = match (value, key) {
             (Value::Map(_), Value::String(key)) => match value.get(key) {
                 Some(found) => found,
-                // The zero value of what the map holds; a string most often.
+                // Go returns the zero value of the map's element type, which is usually a string.
                 None => return Ok("".into()),
             },
             (Value::List(items), Value::Int(n)) => usize::try_from(*n)
@@ -213,7 +213,7 @@ fn slice(arguments: &[Value]) -> Called {
     }
 }
 
-/// Go's `Sprint`: a blank between operands when neither is a string.
+/// Implements Go's `Sprint`, which adds a space between operands when neither is a string.
 fn print(arguments: &[Value]) -> String {
     let mut out = String::new();
     for (i, value) in arguments.iter().enumerate() {
@@ -260,7 +260,7 @@ pub(super) fn padding_max(name: &str, arguments: &[Value]) -> usize {
     };
     match name {
         "printf" => arguments.len().saturating_mul(2 * WIDTH_MAX),
-        // Swarm's takes the separator first, and the client's a list.
+        // Swarm's `join` takes the separator first. The client's takes the list first.
         "join" => text(0)
             .saturating_mul(arguments.len())
             .saturating_add(text(1).saturating_mul(items(0))),
@@ -268,10 +268,10 @@ pub(super) fn padding_max(name: &str, arguments: &[Value]) -> usize {
     }
 }
 
-/// The width and precision a template may ask for.
+/// Maximum width and precision in `printf`.
 const WIDTH_MAX: usize = 1000;
 
-/// Go's `Sprintf`, the verbs that JSON values can have.
+/// Implements Go's `Sprintf` for the verbs that apply to JSON values.
 fn printf(format: &str, arguments: &[Value]) -> String {
     let mut out = String::new();
     let mut arguments = arguments.iter();

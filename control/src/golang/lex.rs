@@ -1,4 +1,4 @@
-//! Template text into tokens.
+//! Splits template text into tokens.
 
 use crate::json::Value;
 
@@ -9,7 +9,7 @@ pub(super) enum Token {
     Close,
     /// `.` alone.
     Dot,
-    /// `.Name`, and whether a blank stands before it.
+    /// `.Name`. `apart` is true if whitespace precedes it.
     Field {
         name: String,
         apart: bool,
@@ -25,7 +25,7 @@ pub(super) enum Token {
     ParenClose,
 }
 
-/// A token and where it begins: line from 1, byte of the line from 0.
+/// A token with its 1-based line and 0-based byte column.
 #[derive(Clone, Debug)]
 pub(super) struct Placed {
     pub(super) token: Token,
@@ -37,8 +37,8 @@ struct Lexer<'s> {
     source: &'s str,
     at: usize,
     out: Vec<Placed>,
-    /// Up to where lines were counted, the number of the one there, and where it
-    /// begins.
+    /// The offset up to which lines are counted. `line` and `line_start` describe the line at that
+    /// offset.
     counted: usize,
     line: usize,
     line_start: usize,
@@ -71,7 +71,7 @@ impl<'s> Lexer<'s> {
         });
     }
 
-    /// Counts the lines up to a place behind all that were asked for.
+    /// Advances the line count to offset `at`, which must not precede an earlier one.
     fn count_to(&mut self, at: usize) {
         let passed = self.source.as_bytes().get(self.counted..at);
         for (offset, byte) in passed.unwrap_or_default().iter().enumerate() {
@@ -90,7 +90,7 @@ impl<'s> Lexer<'s> {
         Err(format!("template: :{line}: {what}"))
     }
 
-    /// Text and the actions in it, to the end.
+    /// Lexes text and actions up to the end of the input.
     fn text(&mut self) -> Result<(), String> {
         let mut trim_next = false;
         loop {
@@ -141,7 +141,8 @@ impl<'s> Lexer<'s> {
         Ok(trims)
     }
 
-    /// Tokens up to the closing braces; whether they trim what follows.
+    /// Lexes an action up to its closing braces. Returns true if they trim the following
+    /// whitespace.
     fn action(&mut self) -> Result<bool, String> {
         let mut apart = true;
         loop {
@@ -253,7 +254,7 @@ impl<'s> Lexer<'s> {
             let length = first.len_utf8();
             match first {
                 '"' => {
-                    // Bytes by number need not be text.
+                    // Numeric byte escapes may produce invalid UTF-8.
                     let text = String::from_utf8_lossy(&text).into_owned();
                     return Ok((Token::Literal(text.into()), at + length));
                 }
@@ -272,8 +273,8 @@ impl<'s> Lexer<'s> {
     }
 }
 
-/// The bytes that the letters behind a backslash mean, and how many letters these
-/// are.
+/// Decodes the escape sequence after a backslash. Returns its bytes and the number of characters
+/// consumed.
 fn escaped(letters: &str) -> Option<(Vec<u8>, usize)> {
     const SHORT: &[(char, u8)] = &[
         ('a', 7),

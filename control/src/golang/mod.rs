@@ -1,12 +1,11 @@
-//! Go's template language: fields, pipelines, variables, `if`, `with`, `range`,
-//! Go's own functions, and those that Docker adds. An own small engine, because
-//! the one published for Rust keeps maps unordered, and `{{json .}}` has to print
-//! what a daemon sent.
+//! Go's template language: fields, pipelines, variables, `if`, `with`, `range`, Go's built-in
+//! functions and those that Docker adds. The published Rust implementation is not used because its
+//! maps are unordered, and `{{json .}}` must keep the daemon's order.
 //!
-//! Owns: what templates mean, and how much one may become. Invariant: errors
-//! have Go's wording, and say nothing of the data's values, which may be
-//! secrets. Does not know what is filled in: whoever does so says, by
-//! [`Context`], what is missing, and which other functions there are.
+//! The size and work of an execution are limited. The caller's [`Context`] decides how missing
+//! fields are handled and which extra functions exist.
+//!
+//! Invariant: errors use Go's wording and never include data values, which may be secrets.
 
 mod docker;
 mod eval;
@@ -22,44 +21,44 @@ use tree::Node;
 pub use docker::Docker;
 pub use functions::{go_text, kind, takes};
 
-/// A template that was understood.
+/// A parsed template.
 #[derive(Debug)]
 pub struct Template {
     body: Vec<Node>,
 }
 
-/// Why a template cannot be filled in; shown as Go does.
+/// A template execution error, displayed in Go's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     place: String,
-    /// Without the place.
+    /// The message without the position.
     pub what: String,
 }
 
-/// A field that is not there.
+/// A field that is missing from the data.
 #[derive(Clone, Debug)]
 pub struct Missing<'a> {
     pub name: &'a str,
-    /// With the fields before it: `.Node.Name`.
+    /// The full field path, such as `.Node.Name`.
     pub path: String,
-    /// What has it not.
+    /// The value that lacks the field.
     pub of: &'a Value,
-    /// That is the whole of the data.
+    /// `of` is the root of the data.
     pub is_root: bool,
 }
 
-/// What whoever fills a template in knows of the data.
+/// Hooks through which the caller customizes template execution.
 pub trait Context {
-    /// A field of a value.
+    /// Looks up a field of a value.
     fn field<'v>(&self, of: &'v Value, name: &str) -> Option<&'v Value> {
         of.get(name)
     }
 
-    /// The value of a field that is not there. The keys of a map in the data are
-    /// anybody's, and one that it has not is no mistake.
+    /// Returns the value to use for a missing field. By default a missing key of a nested map is
+    /// null, because such keys are user-defined.
     ///
     /// # Errors
-    /// There can be none, in Go's words.
+    /// Returns Go's message if the field must exist.
     fn absent(&self, missing: &Missing<'_>) -> Result<Value, String> {
         if !missing.is_root && matches!(missing.of, Value::Map(_)) {
             return Ok(Value::Null);
@@ -68,20 +67,20 @@ pub trait Context {
         Err(format!("can't evaluate field {name} in type {kind}"))
     }
 
-    /// Calls a function; `None`: it is Go's own.
+    /// Calls an extra function. Returns `None` to fall back to Go's built-ins.
     fn call(&self, _name: &str, _arguments: &[Value]) -> Option<Result<Value, String>> {
         None
     }
 
-    /// What `.Label "KEY"` is, if the data have such a method.
+    /// Evaluates `.Label "KEY"`, if the data has such a method.
     fn label(&self, _data: &Value, _key: &str) -> Option<Value> {
         None
     }
 
-    /// A value as an action prints it; `field` is its name, if it has one.
+    /// Formats the value of an action. `field` is its field name, or empty.
     fn shown(&self, _field: &str, value: &Value) -> String {
         match value {
-            // Go's words for what a map has not.
+            // Go's output for a missing map key.
             Value::Null => "<no value>".to_owned(),
             value => go_text(value),
         }
@@ -89,10 +88,10 @@ pub trait Context {
 }
 
 impl Template {
-    /// Reads a template that may call `functions` besides Go's own.
+    /// Parses a template that may call `functions` in addition to Go's built-ins.
     ///
     /// # Errors
-    /// What Go's parser would say.
+    /// Returns the message of Go's parser.
     pub fn parse(source: &str, functions: &[&str]) -> Result<Self, String> {
         let tokens = lex::lex(source)?;
         Ok(Self {
@@ -100,11 +99,10 @@ impl Template {
         })
     }
 
-    /// Fills the template in for one value.
+    /// Executes the template with `data`.
     ///
     /// # Errors
-    /// What the data have not, what a function refuses, or that it becomes too
-    /// long.
+    /// Fails if a field is missing, a function fails, or the work limit is exceeded.
     pub fn execute(&self, data: &Value, context: &dyn Context) -> Result<String, Fault> {
         self.execute_within(data, context, &mut { eval::BYTES_MAX })
     }
@@ -140,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_words_never_become_gigabytes() {
+    fn the_work_limit_stops_runaway_templates() {
         let twice = "{{$x := \"a\"}}{{range 60}}{{$x = print $x $x}}{{end}}";
         let zeros = " 0".repeat(100);
         let idle = format!("{{{{range 400000}}}}{{{{or{zeros}}}}}{{{{end}}}}");
@@ -157,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn quoted_texts_have_gos_escapes() {
+    fn quoted_strings_support_go_escapes() {
         let text = r#"{{"\u00e9\x41\101\U0001F41D\xc3\xa9 \t\"\\"}}"#;
         assert_eq!(fill(text).as_deref(), Ok("éAA🐝é \t\"\\"));
         for wrong in [r"\d", r"\u00", r"\x+1", r"\400", r"\ud800", r"\'"] {
@@ -168,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn what_and_and_or_guard_is_not_looked_at() {
+    fn and_and_or_short_circuit() {
         let guarded = fill("{{or .M.x (slice .M 1)}}{{and 0 (slice .M 1)}}");
         assert_eq!(guarded.as_deref(), Ok("10"));
         assert!(fill("{{and 1 (slice .M 1)}}").is_err());
     }
 
     #[test]
-    fn blocks_are_counted_while_they_are_open() {
+    fn only_open_blocks_count_toward_nesting() {
         let many = "{{if 0}}{{else if 1}}a{{end}}".repeat(200);
         assert_eq!(fill(&many), Ok("a".repeat(200)));
         let wrong = "template: :1: {{break}} outside {{range}}";
@@ -183,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_do_not_tell_values() {
+    fn errors_do_not_reveal_data_values() {
         let refused = fill("{{range .M.x}}{{end}}").unwrap_err();
         assert!(
             refused.ends_with("range can't iterate over string"),

@@ -1,21 +1,20 @@
-//! Tokens into nodes.
+//! Parses template tokens into a syntax tree.
 
 use super::functions;
 use super::lex::{Placed, Token};
 use super::tree::{Kind, Node, Pipe, Term};
 
-/// Parentheses and blocks deeper than this are refused: they come from
-/// anybody, and each level takes stack.
+/// Maximum nesting of parentheses and blocks. Templates are untrusted, and each level uses stack.
 const DEPTH_MAX: usize = 100;
 
 pub(super) struct Parser<'a> {
     tokens: Vec<Placed>,
-    /// Names that may be called besides Go's own.
+    /// Function names allowed in addition to Go's built-ins.
     functions: &'a [&'a str],
     at: usize,
     line: usize,
     depth: usize,
-    /// How many `range` are open.
+    /// Number of open `range` blocks.
     ranges: usize,
 }
 
@@ -24,7 +23,7 @@ pub(super) struct Parser<'a> {
 enum Ending {
     End,
     Else,
-    /// `{{else if …}}`, `{{else with …}}`: the word after else comes next.
+    /// `{{else if …}}` or `{{else with …}}`. The keyword after `else` is the next token.
     ElseChained,
     Eof,
 }
@@ -191,7 +190,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// A pipeline up to what closes it, which is left in place.
+    /// Parses a pipeline without consuming its closing token.
     fn pipe(&mut self, context: &str) -> Result<Pipe, String> {
         self.deeper()?;
         let (variables, assigns) = self.declaration();
@@ -224,7 +223,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// `$x :=`, `$k, $v :=` or `$x =`, if that is what comes.
+    /// Parses `$x :=`, `$k, $v :=` or `$x =` if present. Returns the names, and true for `=`.
     fn declaration(&mut self) -> (Vec<String>, bool) {
         let token = |ahead: usize| self.tokens.get(self.at + ahead).map(|p| &p.token);
         let (names, used) = match (token(0), token(1), token(2)) {

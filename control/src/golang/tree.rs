@@ -1,4 +1,4 @@
-//! What a template says, once it is read.
+//! The syntax tree of a template.
 
 use super::functions;
 use crate::json::Value;
@@ -26,7 +26,7 @@ pub(super) enum Node {
     Continue,
 }
 
-/// Commands joined by `|`, perhaps into variables.
+/// Commands joined by `|`, optionally assigned to variables.
 #[derive(Debug)]
 pub(super) struct Pipe {
     pub(super) variables: Vec<String>,
@@ -35,7 +35,7 @@ pub(super) struct Pipe {
     pub(super) commands: Vec<Vec<Term>>,
 }
 
-/// An operand with where it stands: line from 1, byte of the line from 0.
+/// An operand with its 1-based line and 0-based byte column.
 #[derive(Debug)]
 pub(super) struct Term {
     pub(super) kind: Kind,
@@ -55,7 +55,7 @@ pub(super) enum Kind {
 }
 
 impl Term {
-    /// As it was written, for messages.
+    /// Returns the term's source text, for error messages.
     pub(super) fn source(&self) -> String {
         let head = match &self.kind {
             Kind::Dot if self.fields.is_empty() => ".".to_owned(),

@@ -1,38 +1,35 @@
-//! Hearsay about the dead.
+//! Downgrades second-hand reports of a member's death to suspicion.
 //!
-//! SWIM lets the word of one member bury another. A board whose cable was out
-//! for a while believes that all the others are dead, and says so as soon as
-//! it is back; one with a bad mind may say so at any time. So whoever is alive
-//! here and said to be dead is a suspect first: it hears of that, and has the
-//! time to object here, too.
+//! In SWIM, one member's report is enough to declare another dead. A node that was disconnected for
+//! a while considers all others dead and spreads that when it returns. A malicious node can do so
+//! at any time. So a member that is alive here and reported dead becomes a suspect first, and has
+//! time to refute the report.
 //!
-//! **Invariant:** a member that is there and reachable outlives whatever is
-//! said of it. Who says good-bye himself is believed at once, and so is what
-//! this node finds out by its own probes. Idle, nothing is due.
+//! Invariant: a live, reachable member survives any report about it. A member's own leave message
+//! and the results of this node's probes are accepted at once. No timer runs while idle.
 
 use super::identity::Identity;
 use crate::model::{Millis, NodeId};
 use foca::{Member, State};
 use std::collections::BTreeMap;
 
-/// What was doubted is remembered for so long after its time is over, in ms,
-/// for word that comes later.
+/// How long a suspicion is remembered after its deadline, for reports that arrive late, in ms.
 const KEEP_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub(super) struct Doubts(BTreeMap<NodeId, Doubt>);
 
 struct Doubt {
-    /// As it is known here while it is doubted.
+    /// The member's local entry while it is suspected.
     suspect: Member<Identity>,
-    /// Somebody is certain.
+    /// A peer has reported the member as down.
     is_dead: bool,
     due: Millis,
 }
 
 impl Doubts {
-    /// What is to be believed of what is said of a member that is alive here,
-    /// who may object for `patience` milliseconds from the first word on.
+    /// Returns the update to apply for a report about a member that is alive here. The member has
+    /// `patience` milliseconds from the first report to refute it.
     pub(super) fn weigh(
         &mut self,
         now: Millis,
@@ -64,7 +61,8 @@ impl Doubts {
         suspect
     }
 
-    /// Whose time is over, as they are known if they did not object.
+    /// Removes the members reported as down whose deadline has passed. Returns the entry that each
+    /// still has unless it refuted the report.
     pub(super) fn due_by(&mut self, now: Millis) -> Vec<Member<Identity>> {
         self.0
             .retain(|_, of| of.is_dead || now < of.due.plus(KEEP_MS));
@@ -77,7 +75,7 @@ impl Doubts {
         dead.map(|of| of.due).min()
     }
 
-    /// This process stood still, and may not have heard objections.
+    /// Extends all deadlines after this process stalled, because it may have missed refutations.
     pub(super) fn put_off(&mut self, millis: u64) {
         for doubt in self.0.values_mut() {
             doubt.due = doubt.due.plus(millis);
@@ -109,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_are_suspects_until_their_time_is_over() {
+    fn a_member_reported_down_is_suspect_until_the_timeout() {
         let mut doubts = Doubts::default();
         let mut weigh = |now, said| doubts.weigh(Millis(now), PATIENCE, &said).state();
         assert_eq!(weigh(0, said(1, State::Alive)), State::Alive);
         assert_eq!(weigh(0, said(1, State::Suspect)), State::Suspect);
         assert_eq!(weigh(1_000, said(1, State::Down)), State::Suspect);
-        // It objects, and the same is said of what it is now.
+        // The member refutes the report, and its new incarnation is reported down again.
         assert_eq!(weigh(1_400, said(2, State::Down)), State::Suspect);
         assert_eq!(weigh(2_899, said(2, State::Down)), State::Suspect);
         assert_eq!(weigh(2_900, said(2, State::Down)), State::Down);
@@ -123,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_is_told_once_and_only_of_the_dead() {
+    fn only_members_reported_down_expire_and_only_once() {
         let mut doubts = Doubts::default();
         doubts.weigh(Millis(0), PATIENCE, &said(1, State::Suspect));
         assert_eq!((doubts.due(), doubts.due_by(Millis(2_000))), (None, vec![]));
@@ -137,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_good_bye_is_believed() {
+    fn a_leave_message_is_accepted_at_once() {
         let mut member = said(1, State::Down);
         let leaving = Identity {
             is_leaving: true,

@@ -1,9 +1,9 @@
-//! Members whose packets come from another address than the one they say they
-//! are at: a router on the way translates it, and lets in nothing but answers.
+//! Detects members behind NAT: their packets come from another address than the advertised one, and
+//! the router lets in only replies.
 //!
-//! Nobody sees that of himself, so whoever hears such a member tells it.
-//! **Invariant:** it is told once for each connection and address; where nothing
-//! is translated, nothing is said.
+//! A node cannot see this itself, so the peers that receive its packets notify it.
+//!
+//! Invariant: a member is notified once per connection and address. Without NAT, nothing is sent.
 
 use super::Gossip;
 use super::say::Say;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Where a node says that it is, and where its packets come from instead.
+/// A node's advertised address and the differing source address of its packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Translated {
     pub said: IpAddr,
@@ -21,16 +21,16 @@ pub struct Translated {
 
 #[derive(Debug, Default)]
 pub(super) struct Elsewhere {
-    /// What was told to whom.
+    /// The last notification sent to each member.
     told: BTreeMap<NodeId, Translated>,
-    /// What this node was told last, by whom.
+    /// The last notification received from each member.
     own: BTreeMap<NodeId, Translated>,
 }
 
 impl Elsewhere {
-    /// Whether a member is to be told that.
+    /// Returns true if the member must be notified of `seen`, and records it as notified.
     fn is_news(&mut self, node: &NodeId, seen: Translated) -> bool {
-        // No router passes on what comes from an address of the link.
+        // Routers never forward link-local packets, so this is not NAT.
         let is_of_link = matches!(seen.from, IpAddr::V6(ip) if ip.is_unicast_link_local());
         if seen.said == seen.from || is_of_link {
             return false;
@@ -38,18 +38,18 @@ impl Elsewhere {
         self.told.insert(node.clone(), seen) != Some(seen)
     }
 
-    /// It may have been started anew, and have forgotten it.
+    /// Allows another notification after a new connection, because the member may have restarted.
     pub(super) fn linked(&mut self, node: &NodeId) {
         self.told.remove(node);
     }
 
-    /// It is no member any more, and its word counts no more: it may have lied.
+    /// Drops the state of a former member, including its notifications, which may have been false.
     pub(super) fn forget(&mut self, node: &NodeId) {
         self.told.remove(node);
         self.own.remove(node);
     }
 
-    /// This node, which is at `at`, is told.
+    /// Records a notification if it is about this node's current address `at`.
     fn hear(&mut self, at: IpAddr, from: &NodeId, seen: Translated) {
         self.own.retain(|_, of| of.said == at);
         if seen.said == at {
@@ -59,7 +59,8 @@ impl Elsewhere {
 }
 
 impl Gossip {
-    /// The transport knows that a member's packets come from there.
+    /// Handles the source address that the transport saw for a member, and notifies the member of a
+    /// mismatch.
     pub fn comes_from(&mut self, node: &NodeId, from: IpAddr) {
         let Some(contact) = self.active.get(node).filter(|_| !self.has_left) else {
             return;
@@ -77,8 +78,8 @@ impl Gossip {
         self.elsewhere.hear(at, from, seen);
     }
 
-    /// Where others see this node that is not where it says to be. It may be
-    /// another address of its own.
+    /// Returns the source addresses that peers see for this node instead of its advertised one.
+    /// They may be other local addresses.
     pub fn elsewhere(&self) -> BTreeSet<Translated> {
         self.elsewhere.own.values().copied().collect()
     }

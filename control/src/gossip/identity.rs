@@ -1,8 +1,7 @@
-//! Who a member is to SWIM: its key's id, where it is, and how often it had to
-//! say so anew.
+//! A member's SWIM identity: its node ID, address and incarnation.
 //!
-//! **Invariant:** of two identities of one node every member prefers the same
-//! one, in whatever order it hears of them.
+//! Invariant: of two identities of one node, every member prefers the same one, in whatever order
+//! they arrive.
 
 use crate::model::{BASE36, ID_LEN, NodeId};
 use crate::wire::Contact;
@@ -14,21 +13,22 @@ use std::net::SocketAddr;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
 pub(super) struct Identity {
-    /// Of the node's id; the same for all its identities, and cheap to compare.
+    /// The compact form of the node ID. It is the same for all identities of a node and cheap to
+    /// compare.
     pub code: Code,
     pub node: NodeId,
     pub addr: SocketAddr,
-    /// Drawn at every start: tells a node's own past from a twin.
+    /// Chosen at random at every start. Distinguishes a node's earlier runs from a clone.
     pub life: u32,
-    /// Raised by its owner only: when it moves, when it was declared dead,
-    /// and when it meets a larger one of its own.
+    /// Raised only by the node itself: when its address changes, when it was declared dead, and
+    /// when it sees a higher identity of its own.
     pub incarnation: u64,
-    /// It says goodbye: who hears of it as down knows that it went on purpose.
+    /// Set on a graceful leave, so that peers can distinguish it from a failure.
     pub is_leaving: bool,
 }
 
 impl Identity {
-    /// Somebody whom we only know how to reach.
+    /// Returns a placeholder identity for a node of which only the address is known.
     pub(super) fn stranger(contact: &Contact) -> Self {
         Self {
             code: Code::of(&contact.node),
@@ -47,7 +47,7 @@ impl Identity {
         }
     }
 
-    /// Whether it replaces `other`, an identity of the same node.
+    /// Returns true if this identity replaces `other`, an identity of the same node.
     pub(super) fn replaces(&self, other: &Self) -> bool {
         self.rank() > other.rank()
     }
@@ -57,14 +57,14 @@ impl Identity {
     }
 }
 
-/// The largest incarnation that is believed from others than its owner, of a node that
-/// was `known` so. No honest node comes near the bound. Beyond it a liar gets on by
-/// `step` only, and so never to the last number, above which nobody could object.
+/// Returns the highest incarnation accepted from a third party for a node last `known` at that
+/// incarnation. No correct node comes near the bound. Beyond it a malicious peer advances only by
+/// `step`, so it never reaches the maximum value, which could not be refuted.
 pub(super) fn believable(known: u64, step: u64) -> u64 {
     known.max(1 << 62).saturating_add(step)
 }
 
-/// Its form in datagrams.
+/// The wire form of an identity.
 #[derive(Serialize, Deserialize)]
 struct Written {
     node: Name,
@@ -74,8 +74,8 @@ struct Written {
     is_leaving: bool,
 }
 
-/// A node's id takes two thirds of its length in a datagram: 25 digits of base
-/// 36 are a number of 130 bits. Whatever else serves as an id stays text.
+/// A node ID on the wire. Its 25 base-36 digits are packed into a 130-bit number, two thirds of the
+/// text's length. Any other ID stays text.
 #[derive(Serialize, Deserialize)]
 enum Name {
     Number([u8; CODE_LEN]),
@@ -118,8 +118,8 @@ impl From<Written> for Identity {
 /// 17 bytes hold 136 bits.
 const CODE_LEN: usize = 17;
 
-/// What a node's id is compared by: the id as a number, or for what is no
-/// proper id, the end of its text.
+/// The comparison key of a node ID: its numeric value, or the last bytes of its text if it is not a
+/// regular ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Code {
     bytes: [u8; CODE_LEN],
@@ -140,7 +140,7 @@ impl Code {
         Self { bytes, is_id }
     }
 
-    /// All of it, folded into one number.
+    /// Folds all bytes into one `u64`.
     pub(super) fn word(&self) -> u64 {
         let fold = |word: u64, byte: &u8| word.rotate_left(8) ^ u64::from(*byte);
         self.bytes.iter().fold(0, fold)
@@ -150,7 +150,7 @@ impl Code {
 impl foca::Identity for Identity {
     type Addr = Code;
 
-    /// Never by the library: [`super::Gossip`] renews, with a limited rate.
+    /// Never lets `foca` renew. [`super::Gossip`] does that itself, with a rate limit.
     fn renew(&self) -> Option<Self> {
         None
     }
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_come_back() {
+    fn node_ids_round_trip_through_the_packed_form() {
         let ids = [
             "0".repeat(25),
             "z".repeat(25),
