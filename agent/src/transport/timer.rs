@@ -1,8 +1,7 @@
-//! What QUIC runs on: smol, with timers of the kernel's.
+//! The async runtime for quinn: smol, with timerfd timers.
 //!
-//! Every packet that is sent or answered moves its connection's timer. smol
-//! wakes the thread that waits for the world whenever one is set; the kernel
-//! moves its own in place, and wakes somebody only when one is over.
+//! Every packet that is sent or acknowledged resets its connection's timer. Setting a smol timer
+//! wakes the reactor thread, whereas a timerfd wakes it only on expiry.
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, SmolRuntime};
 use rustix::time::{
@@ -42,7 +41,7 @@ impl Runtime for TimerRuntime {
     }
 }
 
-/// Readable once it is over.
+/// A timerfd, which becomes readable when it expires.
 #[derive(Debug)]
 struct Timer {
     descriptor: Async<OwnedFd>,
@@ -61,7 +60,7 @@ impl Timer {
 
     fn arm(&self) -> io::Result<()> {
         let left = self.at.saturating_duration_since(Instant::now());
-        // Nothing left would turn it off.
+        // A zero duration would disarm the timer.
         let left = left.max(Duration::from_nanos(1));
         let never = Timespec {
             tv_sec: 0,
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timer_is_over_when_it_was_last_set_to_and_not_before() {
+    fn a_timer_fires_at_its_latest_deadline_and_not_before() {
         let soon = |ms| Instant::now() + Duration::from_millis(ms);
         let mut timer = TimerRuntime.new_timer(soon(60_000));
         let mut wait = |at: Instant| {
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_woken_when_it_is_set_to_an_earlier_time() {
+    fn resetting_a_timer_to_an_earlier_time_wakes_its_task() {
         let mut timer = TimerRuntime.new_timer(Instant::now() + Duration::from_secs(60));
         let begun = Instant::now();
         let mut is_set = false;

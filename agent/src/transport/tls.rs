@@ -1,15 +1,14 @@
-//! Who is believed.
+//! TLS configuration and certificate verification for connections between nodes.
 //!
-//! **Invariant:** a peer is what its certificate says only if an authority of
-//! this cluster signed it, it is of this cluster, its name is its key's id, it
-//! has not run out by certificate time, and it was not removed. No session is
-//! ever resumed: a ticket would outlive a removal.
+//! **Invariant:** a peer's certificate is accepted only if a CA of this cluster signed it, it names
+//! this cluster, its node ID matches its key, it has not expired by the certificate clock, and the
+//! node was not removed. Sessions are never resumed, because a ticket would outlive a removal.
 //!
-//! While authorities are rotated, one may have signed the next one's key: who
-//! knows the older one only believes by that what the younger one signed.
+//! During a CA rotation, the old CA may cross-sign the new one. A node that knows only the old CA
+//! then accepts certificates from the new one.
 //!
-//! A certificate that is not valid *yet* shows that the own clock is behind,
-//! and moves it: an authority signed that time.
+//! A certificate that is not *yet* valid shows that the local clock is behind. The certificate
+//! clock is then advanced, because a CA signed that time.
 
 use super::steady::Steady;
 use super::{frames, limits, width};
@@ -34,30 +33,30 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Before the number of the version, in what TLS's ALPN settles.
+/// ALPN prefix, followed by the protocol version.
 const ALPN: &str = "skep/";
-/// The same for frames, with the number.
+/// The full ALPN identifier of frame connections.
 const ALPN_FRAMES: &[u8] = b"skep-frames/1";
-/// What a joiner calls a node that it does not know yet.
+/// The server name that a joining node uses, since it does not know the manager's ID yet.
 pub(super) const STRANGER: &str = "manager.skep";
 
-/// The cipher for processors without instructions for AES.
+/// The preferred cipher on CPUs without AES instructions.
 const WITHOUT_AES: CipherSuite = CipherSuite::TLS13_CHACHA20_POLY1305_SHA256;
 
-/// Certificates behind a node's own: its issuer's, and one for each authority
-/// that may be retiring, of the next one's key.
+/// Maximum certificates after the leaf: its issuer, plus a cross-signed certificate for each CA
+/// that may be retiring.
 const ISSUERS_MAX: usize = 4;
 
-/// What a peer has shown.
+/// The certificate chain that a peer presented.
 pub(super) struct Shown {
     pub(super) leaf: CertificateDer<'static>,
     issuers: Vec<CertificateDer<'static>>,
 }
 
-/// What this node shows to others, and whom it believes.
+/// This node's TLS identity, trusted CAs and QUIC configurations.
 pub(super) struct Standing {
     pub(super) cluster: ClusterId,
-    /// The certificate that connections were made with.
+    /// The leaf certificate that this node presents.
     pub(super) leaf: Arc<CertificateDer<'static>>,
     chain_pem: String,
     ca_certs_pem: Vec<String>,
@@ -68,13 +67,13 @@ pub(super) struct Standing {
     pub(super) frames: Configs,
 }
 
-/// How connections for frames are made: with the same certificates.
+/// QUIC configurations for frame connections, which use the same certificates.
 pub(super) struct Configs {
     pub(super) client: quinn::ClientConfig,
     pub(super) server: quinn::ServerConfig,
 }
 
-/// What a connection is for.
+/// Whether a connection carries control traffic or overlay frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Talk,
@@ -97,8 +96,7 @@ impl Standing {
         )
     }
 
-    /// The same with other authorities or other removed nodes; `None` when
-    /// nothing is different.
+    /// Returns a copy with the CAs and removed nodes of `trust`, or `None` if nothing changed.
     pub(super) fn with(
         &self,
         trust: &Trust,
@@ -162,8 +160,7 @@ impl Standing {
     }
 }
 
-/// The half of a verifier that is the same whoever is verified: rustls asks
-/// it of servers' verifiers and of clients' by the same names.
+/// The signature methods that rustls's server and client verifier traits have in common.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -186,13 +183,13 @@ macro_rules! verify_signatures {
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            // A node's key is nothing else.
+            // Node keys are always Ed25519.
             vec![SignatureScheme::ED25519]
         }
     };
 }
 
-/// Decides about certificates of members.
+/// Verifies the certificates of members.
 #[derive(Debug)]
 pub(super) struct Judge {
     cluster: ClusterId,
@@ -223,7 +220,7 @@ impl Judge {
             removed,
             clock: clock.clone(),
             servers: servers.build().map_err(untrusting)?,
-            // Who asks to join has no certificate yet.
+            // A joining node has no certificate yet.
             clients: clients
                 .clear_root_hint_subjects()
                 .allow_unauthenticated()
@@ -232,11 +229,11 @@ impl Judge {
         })
     }
 
-    /// Whether a connection that is up would still be made.
+    /// Verifies the chain of an open connection against the current CAs and removed nodes.
     pub(super) fn still(&self, shown: &Shown) -> Result<(), rustls::Error> {
         let Shown { leaf, issuers } = shown;
         let certificate = self.read(leaf, issuers)?;
-        // One that runs out meanwhile is refused at the next handshake.
+        // Ignore expiry here. It is checked at the next handshake.
         let time = UnixTime::since_unix_epoch(Duration::from_secs(certificate.signed_at()));
         let verified = self.clients.verify_client_cert(leaf, issuers, time);
         verified.map(drop)
@@ -310,13 +307,13 @@ impl ClientCertVerifier for Judge {
     verify_signatures!();
 }
 
-/// Believes a manager whose certificate was issued by the authority that a
-/// join token pins, and one whom a member believes.
+/// Accepts a manager whose certificate was issued by a pinned CA or, if this node is a member, by a
+/// CA that it already trusts.
 #[derive(Debug)]
 struct Pinned {
-    /// Digests of authorities, any of which will do.
+    /// Digests of the accepted CAs.
     digests: Vec<String>,
-    /// A member's own: it may know none but a retiring authority.
+    /// The node's own verifier, if it is a member. It may know only a retiring CA.
     judge: Option<Arc<Judge>>,
     clock: Arc<Clock>,
 }
@@ -337,7 +334,7 @@ impl ServerCertVerifier for Pinned {
         let is_pinned = self.digests.contains(&identity::digest(issuer));
         let judge = self.judge.as_ref().filter(|_| !is_pinned);
         if !is_pinned && judge.is_none() {
-            // Swarm's words.
+            // Swarm's error text.
             return Err(refused("remote CA does not match fingerprint".into()));
         }
         let certificate =
@@ -363,8 +360,8 @@ impl ServerCertVerifier for Pinned {
     verify_signatures!();
 }
 
-/// How to dial somebody of whom only the authority is known, without showing
-/// a certificate. `judge`: a member's own.
+/// Returns a client configuration for joining: it verifies the server by CA digest and presents no
+/// certificate. `judge` is the node's own verifier, if it is a member.
 pub(super) fn stranger(
     digests: &[String],
     judge: Option<Arc<Judge>>,
@@ -381,7 +378,7 @@ pub(super) fn stranger(
     client_config(client, Purpose::Talk)
 }
 
-/// Who is at the other end; `None` when it has shown nothing.
+/// Returns the peer's certificate chain, or `None` if it presented none.
 pub(super) fn peer(connection: &quinn::Connection) -> Option<Shown> {
     let chain = connection.peer_identity()?;
     let chain = chain.downcast::<Vec<CertificateDer<'static>>>().ok()?;
@@ -392,7 +389,7 @@ pub(super) fn peer(connection: &quinn::Connection) -> Option<Shown> {
     })
 }
 
-/// Nobody has this node verify more signatures than a member would.
+/// Limits the chain length, so that a peer cannot force more signature checks than a member needs.
 fn bounded(issuers: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
     match issuers.len() {
         0..=ISSUERS_MAX => Ok(()),
@@ -402,7 +399,7 @@ fn bounded(issuers: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
     }
 }
 
-/// What this program speaks, the newest first.
+/// Returns the supported ALPN identifiers, newest first.
 fn protocols(purpose: Purpose) -> Vec<Vec<u8>> {
     if purpose == Purpose::Frames {
         return vec![ALPN_FRAMES.to_vec()];
@@ -413,7 +410,7 @@ fn protocols(purpose: Purpose) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The version that both ends speak: the newest that both know.
+/// Returns the negotiated protocol version: the newest that both sides support.
 pub(super) fn version(connection: &quinn::Connection) -> u16 {
     let settled = || {
         let data = connection.handshake_data()?;
@@ -421,11 +418,11 @@ pub(super) fn version(connection: &quinn::Connection) -> u16 {
         let protocol = String::from_utf8(data.protocol?).ok()?;
         protocol.strip_prefix(ALPN)?.parse().ok()
     };
-    // QUIC makes no connection without one that both know.
+    // QUIC fails the handshake if there is no common protocol.
     settled().unwrap_or(VERSION_MIN)
 }
 
-/// The later of now and when it was signed.
+/// Returns the verification time: the later of `now` and the certificate's signing time.
 fn at(now: UnixTime, certificate: &Certificate) -> UnixTime {
     let signed = certificate.signed_at().min(certificate.not_after);
     UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs().max(signed)))
@@ -452,7 +449,7 @@ fn server_config(mut tls: rustls::ServerConfig, purpose: Purpose) -> Result<quin
     tls.alpn_protocols = protocols(purpose);
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
-    // Who dials decides, unless it is this node that is slow at it.
+    // Follow the client's cipher preference, unless this node is slow at AES.
     tls.ignore_client_order = !has_aes();
     let tls = QuicServerConfig::try_from(tls).map_err(|e| Error::internal(e.to_string()))?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls));
@@ -463,10 +460,11 @@ fn server_config(mut tls: rustls::ServerConfig, purpose: Purpose) -> Result<quin
     Ok(config)
 }
 
-/// Acknowledgements of what nodes say are left as they are: QUIC sends one for
-/// every second packet or after 25 ms, so that an answered probe carries its
-/// own, and lets nobody ask for a delay above the round trip. Of frames, which
-/// nobody sends again, they are fewer.
+/// Returns the QUIC transport settings for `purpose`.
+///
+/// Control connections keep the default ACK policy (every second packet, or after 25 ms), so a
+/// probe's reply carries its ACK. QUIC does not allow requesting a delay above the RTT anyway.
+/// Frame connections send fewer ACKs, because frames are never retransmitted.
 fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
     let (idle, datagrams_in, datagrams_out) = match purpose {
         Purpose::Talk => (limits::IDLE, limits::DATAGRAMS_IN, limits::DATAGRAMS_OUT),
@@ -484,7 +482,7 @@ fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
         .datagram_receive_buffer_size(Some(datagrams_in))
         .datagram_send_buffer_size(datagrams_out)
         .crypto_buffer_size(limits::HANDSHAKE_BYTES)
-        // Raised once the peer has proven who it is.
+        // Raised once the peer is authenticated.
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .max_concurrent_bidi_streams(limits::STREAMS_ANONYMOUS.into());
     match purpose {
@@ -515,8 +513,8 @@ fn provider_for(has_aes: bool) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// Whether the processor has instructions for AES; Raspberry Pis before the
-/// fifth have none, and are several times slower at it than at ChaCha20.
+/// Returns true if the CPU has AES instructions. Raspberry Pis before model 5 lack them, and run
+/// AES several times slower than ChaCha20.
 fn has_aes() -> bool {
     #[cfg(target_arch = "x86_64")]
     return std::arch::is_x86_feature_detected!("aes");
@@ -527,7 +525,7 @@ fn has_aes() -> bool {
 }
 
 fn refused(why: String) -> rustls::Error {
-    // Whoever has the handshake tells why it failed.
+    // Debug level only: the handshake's caller reports the failure.
     log::debug!("refused a certificate: {why}");
     rustls::Error::General(why)
 }
@@ -545,12 +543,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_processor_that_is_slow_at_aes_prefers_another_cipher() {
+    fn a_cpu_without_aes_instructions_prefers_chacha20() {
         for has_aes in [true, false] {
             let suites = &provider_for(has_aes).cipher_suites;
             let first = suites.first().map(SupportedCipherSuite::suite);
             assert_eq!(first == Some(WITHOUT_AES), !has_aes, "{first:?}");
-            // QUIC's first packets are always under it.
+            // QUIC Initial packets always use this cipher.
             let initial = CipherSuite::TLS13_AES_128_GCM_SHA256;
             assert!(suites.iter().any(|suite| suite.suite() == initial));
         }

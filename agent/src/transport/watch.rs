@@ -1,13 +1,12 @@
-//! Noticing what nobody says: peers that fell silent, paths that lose large
-//! packets, and an own address that is gone.
+//! Periodic checks for unresponsive peers, paths that drop large packets, and the loss of the local
+//! address.
 //!
-//! A connection on which nothing is under way may be silent for long. One that
-//! owes an acknowledgement may not: QUIC asks again and again meanwhile, so
-//! that a peer that lives has every chance to answer.
+//! An idle connection may be silent for a long time, but one with unacknowledged data may not. QUIC
+//! keeps retransmitting meanwhile, so a live peer has many chances to respond.
 //!
-//! A peer is somewhere else when it moved, or when a router on the way forgot
-//! it. QUIC follows a connection on which the peer speaks; on one that only
-//! brings it frames they would go to where it was.
+//! A peer's address changes when it moves or when its NAT mapping expires. QUIC migrates a
+//! connection only when the peer sends on it, so frame connections, on which the peer may only
+//! receive, are closed.
 
 use super::link::{CloseCode, Link, Pulse, close};
 use super::{Shared, limits, lock, socket, width};
@@ -17,7 +16,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Looks until the transport is gone.
+/// Runs the checks until the transport is dropped.
 pub(super) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
     let mut bound = listen;
     loop {
@@ -31,7 +30,8 @@ pub(super) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
             if link.has_moved() {
                 shared.frames.cut(|node, _| *node == link.node);
             }
-            // Who follows a quiet log must not lose it with a connection that ends idle.
+            // Keep the connection alive, so that the idle timeout does not cut off a quiet log
+            // stream.
             if link.rests() && link.streams.load(Ordering::Relaxed) > 0 {
                 crate::threads::spawn(async move { link.is_alive(limits::ALIVE).await }).detach();
             }
@@ -45,7 +45,7 @@ pub(super) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
 fn look(link: &Link) {
     let stats = link.connection.stats();
     let frames = stats.frame_tx;
-    // The last is what QUIC sends when it asks again.
+    // `immediate_ack` counts QUIC's loss probes.
     let sent = frames.stream + frames.datagram + frames.ping + frames.immediate_ack;
     let since = lock(&link.pulse).look(stats.udp_rx.datagrams, sent, Instant::now());
     let path = stats.path;
@@ -58,8 +58,8 @@ fn look(link: &Link) {
 }
 
 impl Pulse {
-    /// Takes in what was received and what was sent that wants an answer, both
-    /// counted since the start; since when an answer is missing.
+    /// Records the total counts of received packets and sent ack-eliciting frames. Returns since
+    /// when a response has been outstanding.
     fn look(&mut self, received: u64, sent: u64, now: Instant) -> Option<Instant> {
         self.quiet = self.quiet.saturating_add(1);
         if received != self.received {
@@ -72,13 +72,13 @@ impl Pulse {
     }
 }
 
-/// Whether no interface has that address any more.
+/// Returns true if no interface has this address any more.
 fn is_gone(bound: SocketAddr) -> bool {
     let probe = UdpSocket::bind((bound.ip(), 0));
     probe.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
-/// Binds to all addresses there are; connections go on from there.
+/// Rebinds to the wildcard address; connections migrate to it. Returns the bound address.
 fn rebind(shared: &Shared, gone: SocketAddr) -> SocketAddr {
     let any = socket::any(gone);
     match socket::rebind(&shared.endpoint, any) {
@@ -99,20 +99,20 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn only_who_owes_an_answer_is_silent() {
+    fn a_peer_counts_as_silent_only_while_a_response_is_outstanding() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut pulse = Pulse::default();
-        // Idle for long.
+        // Idle for a long time.
         assert_eq!(pulse.look(5, 5, at(0)), None);
         assert_eq!(pulse.look(5, 5, at(60)), None);
-        // Asked, answered.
+        // Sent and acknowledged.
         assert_eq!(pulse.look(6, 6, at(62)), None);
-        // Asked, and asked again.
+        // Sent and retransmitted, without a response.
         assert_eq!(pulse.look(6, 7, at(64)), Some(at(64)));
         assert_eq!(pulse.look(6, 8, at(66)), Some(at(64)));
         assert_eq!(pulse.look(6, 8, at(68)), Some(at(64)));
-        // A late answer counts.
+        // A late response resets the timer.
         assert_eq!(pulse.look(7, 8, at(70)), None);
     }
 }

@@ -1,51 +1,48 @@
-//! How large packets get through to other nodes.
+//! Path MTU to other nodes, taken from QUIC's MTU discovery.
 //!
-//! QUIC sends ever larger ones on each connection until they are lost. Nothing
-//! else tells of a path that carries less than the links at its ends, as a VPN
-//! between two sites: what is too large for it is often dropped without a word,
-//! and the tunnels of containers do not look.
+//! QUIC sends increasingly large probes on each connection until they are lost. This is the only
+//! way to detect a path with a smaller MTU than its end links, such as a site-to-site VPN. Such
+//! paths often drop large packets silently, and the overlay tunnels do not probe.
 //!
-//! Invariant: a path is narrow only when large packets were lost again and
-//! again while smaller ones arrived, and the search is over. When QUIC sends
-//! small ones for a while, because something on the way seems to have changed,
-//! that says nothing yet.
+//! Invariant: a reduced MTU is reported only after large probes were lost repeatedly while smaller
+//! packets arrived, and the search has finished. A temporary fallback by QUIC to small packets is
+//! not enough.
 
 use super::{Transport, lock};
 use quinn::MtuDiscoveryConfig;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Bytes of Ethernet's packets: larger ones are not looked for.
+/// The Ethernet MTU in bytes, which is the upper bound of the search.
 const ETHERNET: u16 = 1500;
-/// Bytes of IP's and UDP's headers.
+/// Size of the IP and UDP headers in bytes.
 const AROUND_IN_V4: u16 = 28;
 const AROUND_IN_V6: u16 = 48;
-/// By so many bytes at most the search misses what gets through: PPPoE, which
-/// takes 8, is told from a whole path.
+/// Precision of the search in bytes. It is enough to detect PPPoE, which takes 8.
 const MISSED: u16 = 4;
-/// QUIC takes a size for too large when three packets of it were lost. On a bad
-/// link that happens by chance, and all overlays would go by it.
+/// Lost probes needed to report a reduced MTU. QUIC gives up on a size after three, but that
+/// happens by chance on a lossy link, and the result affects all overlays.
 const LOST_ENOUGH: u64 = 6;
-/// The same where others were lost, too: it is a bad link. Where one packet in
-/// ten is lost, one connection in four thousand would come to six.
+/// The threshold if ordinary packets were lost too. At 10% loss, one connection in 4000 would lose
+/// six probes by chance.
 const LOST_ENOUGH_OF_MANY: u64 = 9;
 
-/// What the search on one connection has come to.
+/// The state of MTU discovery on one connection.
 #[derive(Debug, Default)]
 pub(super) struct Width {
-    /// The largest packet that got through, in bytes.
+    /// The current path MTU in bytes, including the IP and UDP headers.
     packet: u16,
-    /// Larger ones that were lost since the connection began.
+    /// Probes lost since the connection began.
     lost: u64,
-    /// How many of them say nothing of the path as it is now.
+    /// How many of those were lost before the current search.
     lost_before: u64,
-    /// What gets through at most; `None`: as far as is known, all.
+    /// The confirmed reduced MTU. `None` if no reduction is known.
     narrow: Option<u16>,
 }
 
 impl Width {
-    /// Takes in how far the search is. `others`: how many packets of proven
-    /// sizes were lost since the connection began.
+    /// Updates the state from the current MTU (`packet`), the lost probes (`lost`) and the lost
+    /// ordinary packets (`others`). Both counts are totals for the connection.
     pub(super) fn look(&mut self, packet: u16, lost: u64, others: u64) {
         let is_whole = packet + MISSED >= ETHERNET;
         if is_whole || packet < self.packet {
@@ -60,7 +57,7 @@ impl Width {
         if is_whole {
             self.narrow = None;
         } else if is_over && lost.saturating_sub(self.lost_before) >= enough {
-            // The next search comes a little closer, which is no news.
+            // Ignore small improvements from a later search.
             let known = self.narrow;
             let known = known.filter(|known| (*known..=known + MISSED).contains(&packet));
             self.narrow = known.or(Some(packet));
@@ -69,8 +66,7 @@ impl Width {
 }
 
 impl Transport {
-    /// What gets through to other nodes, in bytes of a packet, by where they
-    /// are; those alone to which it is less than Ethernet carries.
+    /// Returns the path MTU in bytes for each peer address where it is below Ethernet's.
     pub(crate) fn narrow_paths(&self) -> BTreeMap<IpAddr, u32> {
         let slots: Vec<_> = self.0.members().slots.values().cloned().collect();
         let links = slots.iter().filter_map(|slot| slot.link());
@@ -82,17 +78,17 @@ impl Transport {
     }
 }
 
-/// How QUIC is to look.
+/// Returns quinn's MTU discovery settings.
 pub(super) fn search() -> MtuDiscoveryConfig {
     let mut search = MtuDiscoveryConfig::default();
-    // Of IPv6 the largest do not leave the node, and count as lost.
+    // Over IPv6 the largest probes exceed the local MTU and count as lost.
     search
         .upper_bound(ETHERNET - AROUND_IN_V4)
         .minimum_change(MISSED);
     search
 }
 
-/// Bytes of the packet that brings so many of QUIC's to that address.
+/// Returns the IP packet size for a UDP payload of `payload` bytes sent to `to`.
 pub(super) fn packet(payload: u16, to: IpAddr) -> u16 {
     let around = match to {
         IpAddr::V4(_) => AROUND_IN_V4,
@@ -105,7 +101,7 @@ pub(super) fn packet(payload: u16, to: IpAddr) -> u16 {
 mod tests {
     use super::*;
 
-    /// Each look: what got through, what was lost, what is known then.
+    /// Feeds steps of (current MTU, lost probes, expected result) to a `Width`.
     fn looks(story: &[(u16, u64, Option<u16>)]) {
         looks_where_others_are_lost(0, story);
     }
@@ -119,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_narrow_when_the_search_is_over() {
+    fn a_reduced_mtu_is_reported_when_the_search_has_finished() {
         let known = Some(1298);
         looks(&[
             (1228, 0, None),
@@ -130,7 +126,7 @@ mod tests {
             (1298, 18, known),
             (1300, 27, known),
             (1300, 27, known),
-            // Another path: QUIC begins anew, after a while.
+            // The path changes, and QUIC restarts the search after a while.
             (1228, 27, known),
             (1228, 27, known),
             (1432, 30, known),
@@ -143,17 +139,17 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_link_must_lose_more_to_be_narrow() {
-        // Three of one size, and others now and then.
+    fn a_lossy_link_needs_more_lost_probes_to_reduce_the_mtu() {
+        // Three probes of one size were lost, and a few others.
         looks_where_others_are_lost(1, &[(1363, 7, None), (1363, 7, None)]);
         looks_where_others_are_lost(1, &[(1298, 12, None), (1298, 12, Some(1298))]);
     }
 
     #[test]
-    fn losses_alone_make_no_path_narrow() {
-        // Three of one size were lost by chance.
+    fn random_losses_do_not_reduce_the_mtu() {
+        // Three probes of one size were lost by chance.
         looks(&[(1432, 3, None), (1432, 3, None), (1500, 5, None)]);
-        // What fell to the smallest packets was a burst.
+        // A burst of losses made QUIC fall back to the minimum size.
         looks(&[(1500, 7, None), (1228, 7, None), (1228, 7, None)]);
         // IPv6 has larger headers than the search allows for.
         looks(&[(1498, 6, None), (1498, 6, None)]);

@@ -1,8 +1,8 @@
-//! Copy-up: an empty volume takes what the image has at its mount point, with
-//! owners, modes, times and extended attributes.
+//! Copy-up: fills an empty volume with the image's files at its mount point, preserving owners,
+//! modes, times and extended attributes.
 //!
-//! Invariant: no link in the volume is followed. A container that runs may have it
-//! mounted, and put one in the place of whatever was just made.
+//! Invariant: symlinks in the volume are never followed. A running container may have the volume
+//! mounted and replace a new file with a symlink.
 
 use crate::disk;
 use crate::error::Result;
@@ -18,21 +18,21 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Entries copied at most: a bound against a loop in a broken file system.
+/// Maximum number of entries to copy. It guards against loops in a corrupt file system.
 const ENTRIES_MAX: usize = 2_000_000;
-/// Longest list of extended attribute names and longest value, bytes; the
-/// kernel's own limit for both.
+/// Maximum size in bytes of the xattr name list and of one value; the kernel's limit for both.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// An entry of a volume, by its open folder.
+/// A volume entry, addressed through a descriptor of its parent directory.
 struct Spot {
     _folder: OwnedFd,
-    /// Leads through that folder, whatever it is called by now.
+    /// A path through `/proc/self/fd`, which stays valid if the directory is renamed.
     path: PathBuf,
 }
 
 impl Spot {
-    /// What is, or is to be, at `place` in the volume.
+    /// Opens the parent of `place` in the volume, without following symlinks. `place` need not
+    /// exist.
     fn of(volume: &OwnedFd, place: &Path) -> io::Result<Self> {
         let parent = Path::new(".").join(place.parent().unwrap_or(place));
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -55,11 +55,11 @@ fn name_of(fd: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
 }
 
-/// Fills an empty `volume` from `image`, a folder in a mounted view of the image.
+/// Fills an empty `volume` from `image`, a directory in a mounted view of the image.
 pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
     let top = fs::File::open(volume).map_err(|e| disk::failure("read", volume, &e))?;
     copy_tree(image, &top.into()).map_err(|(path, e)| {
-        // Then another board fills it, as a folder of an NFS server: that is not ours.
+        // `AlreadyExists` means that another node is filling a shared (NFS) volume: keep its files.
         if e.kind() != io::ErrorKind::AlreadyExists {
             take_back(image, volume);
         }
@@ -67,12 +67,12 @@ pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
     })
 }
 
-/// Removes what was copied: half of it (a full card) would be taken for the
-/// volume's own at the next start, and never completed.
+/// Removes a partial copy, such as one left by a full disk. At the next start it would count as the
+/// volume's data and never be completed.
 fn take_back(image: &Path, volume: &Path) {
     for entry in fs::read_dir(image).into_iter().flatten().flatten() {
         let copy = volume.join(entry.file_name());
-        // What did not come so far is not there.
+        // Entries that were not copied yet do not exist.
         let _ = match entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             true => disk::remove_tree(&copy),
             false => fs::remove_file(&copy),
@@ -105,7 +105,7 @@ fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), (PathBuf, io::Error)>
         }
         finished.push(folder);
     }
-    // Last, since entries made inside a folder change its times.
+    // Set directory attributes last, because creating entries changes a directory's times.
     for place in finished.iter().rev() {
         let path = image.join(place);
         let describe = || attributes(&path, &Spot::of(volume, place)?.path, &fs::metadata(&path)?);
@@ -153,7 +153,7 @@ fn copy_entry(
     attributes(from, to, meta)
 }
 
-/// Owner, mode, times and extended attributes.
+/// Copies the owner, mode, times and extended attributes.
 fn attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
     let owner = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
     chownat(
@@ -163,7 +163,7 @@ fn attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
         Some(owner.1),
         AtFlags::SYMLINK_NOFOLLOW,
     )?;
-    // chmod follows links: what is there is opened first, and looked at.
+    // chmod follows symlinks, so open the entry first and check its type.
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let made = rustix::fs::open(to, flags, Mode::empty())?;
     if !FileType::from_raw_mode(rustix::fs::fstat(&made)?.st_mode).is_symlink() {
@@ -188,13 +188,13 @@ fn extended_attributes(from: &Path, to: &Path) -> io::Result<()> {
     let mut names = vec![0; XATTR_BYTES_MAX];
     let length = match rustix::fs::llistxattr(from, &mut names[..]) {
         Ok(length) => length,
-        // A file system without them has none to copy.
+        // The source file system does not support xattrs.
         Err(rustix::io::Errno::NOTSUP) => return Ok(()),
         Err(e) => return Err(e.into()),
     };
     let names = names.get(..length).unwrap_or_default();
     for name in names.split(|b| *b == 0).filter(|name| !name.is_empty()) {
-        // Overlay's own marks mean nothing outside it.
+        // These attributes are internal to overlayfs.
         if name.starts_with(b"trusted.overlay.") {
             continue;
         }
@@ -203,7 +203,7 @@ fn extended_attributes(from: &Path, to: &Path) -> io::Result<()> {
         let length = rustix::fs::lgetxattr(from, &name, &mut value[..])?;
         let value = value.get(..length).unwrap_or_default();
         match rustix::fs::lsetxattr(to, &name, value, XattrFlags::empty()) {
-            // The volume's file system may not know this kind.
+            // The volume's file system may not support this attribute.
             Ok(()) | Err(rustix::io::Errno::NOTSUP) => {}
             Err(e) => return Err(e.into()),
         }
@@ -211,7 +211,7 @@ fn extended_attributes(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Bytes that the files under `root` take; what cannot be read counts nothing.
+/// Returns the total size in bytes of the files under `root`. Skips unreadable entries.
 pub(crate) fn tree_size(root: &Path) -> u64 {
     let mut total = 0_u64;
     let mut seen: HashMap<(u64, u64), ()> = HashMap::new();
@@ -240,7 +240,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_volume_takes_the_images_tree_and_follows_no_link_of_its_own() {
+    fn copy_up_preserves_the_tree_and_follows_no_symlink_in_the_volume() {
         let base = std::env::temp_dir().join(format!("skep-copy-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
         let (image, volume) = (base.join("image"), base.join("volume"));
@@ -270,7 +270,7 @@ mod tests {
         let left: Vec<_> = left.flatten().map(|entry| entry.file_name()).collect();
         assert_eq!(left, ["own"]);
 
-        // As a container would have put them there a moment before.
+        // Plant symlinks, as a racing container could.
         let (outside, top) = (
             base.join("outside"),
             fs::File::open(&volume).unwrap().into(),

@@ -1,10 +1,10 @@
-//! Named volumes of this node: folders that outlive containers.
+//! This node's named volumes: directories that outlive containers.
 //!
-//! Owns `volumes/<name>/`: the data in `_data`, beside it a record of labels
-//! and options, and in memory who uses which volume. Invariants: data is
-//! removed only by [`Volumes::remove`], never while somebody uses it, and never
-//! through a mount; a damaged record costs the labels, not the data. Knows no
-//! container but its id. Calls block on the disk.
+//! `volumes/<name>/` holds the data in `_data` and a record of labels and options. The IDs of the
+//! containers that use each volume are kept in memory. Calls block on the disk.
+//!
+//! Invariants: only [`Volumes::remove`] deletes data, never while the volume is in use, and never
+//! through a mount. A damaged record loses the labels, but not the data.
 
 mod copy;
 mod options;
@@ -21,26 +21,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(crate) use copy::{copy_up, tree_size};
 
-/// Shortest and longest name, characters: Docker's lower bound, and what a
-/// file name can hold.
+/// Name length limits in characters: Docker's minimum, and the maximum of a file name.
 const NAME_CHARS_MIN: usize = 2;
 const NAME_CHARS_MAX: usize = 255;
-/// The folder that containers see.
+/// The directory that is mounted into containers.
 const DATA: &str = "_data";
 const RECORD: &str = "record";
-/// Ends the name of a volume's folder that is being erased; a dot begins it.
+/// A volume that is being deleted is renamed to `.<name>` plus this suffix.
 const REMOVED: &str = ".removed";
 
-/// A volume as it is kept.
+/// A volume's stored record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Volume {
     pub(crate) name: String,
     pub(crate) created: WallTime,
     pub(crate) labels: Labels,
-    /// `type`, `device`, `o` of the local driver; empty is a plain folder.
+    /// The local driver's `type`, `device` and `o` options. Empty for a plain directory.
     pub(crate) options: Labels,
-    /// Made for a container that named none; goes with it.
+    /// Created for a mount without a volume name, and removed with its container.
     pub(crate) anonymous: bool,
 }
 
@@ -51,21 +50,21 @@ pub(crate) struct Volumes {
     state: Mutex<State>,
 }
 
-/// Held while a volume is mounted or unmounted.
+/// Per-volume lock, held while the volume is mounted, unmounted or filled.
 type Turn = Arc<Mutex<()>>;
 
 #[derive(Debug, Default)]
 struct State {
     volumes: BTreeMap<String, Volume>,
-    /// Of volumes that are mounts: a server that is gone holds up its own only.
+    /// Per-volume locks, so that an unreachable server blocks only its own volume.
     turns: BTreeMap<String, Turn>,
     /// Volume → containers, running or not, that mount it.
     users: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Volumes {
-    /// Reads what is there. A volume with a damaged record is taken with its
-    /// data and without its labels, and told in the log.
+    /// Loads the volumes under `root`. A volume with a damaged record keeps its data and loses its
+    /// labels, with a warning.
     pub(crate) fn open(root: &Path) -> Result<Self> {
         fs::create_dir_all(root).map_err(|e| disk::failure("create", root, &e))?;
         let mut state = State::default();
@@ -76,7 +75,7 @@ impl Volumes {
             };
             let folder = entry.path();
             if name.starts_with('.') && name.ends_with(REMOVED) {
-                // The last agent did not come to the end of it.
+                // The previous agent did not finish deleting this.
                 if let Err(e) = erase(&folder) {
                     log::warn!("{}", disk::failure("remove", &folder, &e));
                 }
@@ -105,8 +104,7 @@ impl Volumes {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a volume, or returns the one of that name: Docker's create is
-    /// not an error the second time.
+    /// Creates a volume. As in Docker, returns the existing one if the name is taken.
     pub(crate) fn create(&self, volume: Volume) -> Result<Volume> {
         check_name(&volume.name)?;
         DeviceMount::parse(&volume.options)
@@ -128,7 +126,7 @@ impl Volumes {
     fn make(&self, folder: &Path, volume: &Volume) -> Result<()> {
         let data = folder.join(DATA);
         fs::create_dir_all(&data).map_err(|e| disk::failure("mkdir", &data, &e))?;
-        // An anonymous one is found again through its container's record.
+        // An anonymous volume needs no fsync: its container's record refers to it.
         let durability = match volume.anonymous {
             true => Durability::Cached,
             false => Durability::Synced,
@@ -183,7 +181,6 @@ impl Volumes {
         Ok(())
     }
 
-    /// The volume of that name.
     pub(crate) fn get(&self, name: &str) -> Result<Volume> {
         self.state()
             .volumes
@@ -196,7 +193,7 @@ impl Volumes {
         self.state().volumes.values().cloned().collect()
     }
 
-    /// Containers that mount it, running or not.
+    /// Returns the containers that use a volume, running or not.
     pub(crate) fn users(&self, name: &str) -> Vec<String> {
         let state = self.state();
         state
@@ -208,7 +205,7 @@ impl Volumes {
             .collect()
     }
 
-    /// Binds a volume to a container, so that nobody removes it.
+    /// Registers a container as a user of a volume, which prevents its removal.
     pub(crate) fn acquire(&self, name: &str, container: &str) -> Result<()> {
         let mut state = self.state();
         if !state.volumes.contains_key(name) {
@@ -222,7 +219,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Unbinds all that a container uses.
+    /// Releases all volumes that a container uses.
     pub(crate) fn release(&self, container: &str) {
         let mut state = self.state();
         state.users.retain(|_, users| {
@@ -231,7 +228,7 @@ impl Volumes {
         });
     }
 
-    /// Erases a volume and its data.
+    /// Deletes a volume and its data.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
         let mut state = self.state();
         if !state.volumes.contains_key(name) {
@@ -246,11 +243,11 @@ impl Volumes {
         }
         unmount(&self.path(name))?;
         let folder = self.root.join(name);
-        // First out of the way in one step: a crash leaves no half a volume.
+        // Rename first, so that a crash leaves no half-deleted volume.
         let doomed = self.root.join(format!(".{name}{REMOVED}"));
         let failed = |e: std::io::Error| disk::failure("remove", &folder, &e);
         if doomed.exists() {
-            // Of a namesake that could not be erased.
+            // Left over from an earlier volume of the same name.
             erase(&doomed).map_err(failed)?;
         }
         fs::rename(&folder, &doomed).map_err(failed)?;
@@ -264,12 +261,12 @@ impl Volumes {
         erase(&doomed).map_err(failed)
     }
 
-    /// Where its data is on the host.
+    /// Returns the host path of a volume's data.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.root.join(name).join(DATA)
     }
 
-    /// Bytes that its files take.
+    /// Returns the total size of a volume's files in bytes.
     pub(crate) fn size(&self, name: &str) -> u64 {
         tree_size(&self.path(name))
     }
@@ -280,8 +277,8 @@ impl Volumes {
         device.bound_directory()
     }
 
-    /// Mounts a volume that has driver options; nothing to do for others, or
-    /// when it is mounted already.
+    /// Mounts a volume that has driver options. Does nothing for other volumes or if it is already
+    /// mounted.
     pub(crate) fn mount(&self, name: &str) -> Result<()> {
         let volume = self.get(name)?;
         let Some(device) = DeviceMount::parse(&volume.options)? else {
@@ -299,8 +296,8 @@ impl Volumes {
         })
     }
 
-    /// Has `fill` do so with a volume's folder if that is empty. Who comes meanwhile
-    /// waits, so that no container starts on half of it.
+    /// Calls `fill` with a volume's directory if it is empty. Concurrent callers wait, so that no
+    /// container starts with a partial copy.
     pub(crate) fn fill(&self, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let (path, turn) = (self.path(name), self.turn(name));
         let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
@@ -308,9 +305,8 @@ impl Volumes {
         if is_empty { fill(&path) } else { Ok(()) }
     }
 
-    /// Takes a volume with driver options off the tree again, unless somebody
-    /// uses it. Who is about to use it says so before it asks for the mount:
-    /// nobody else mounts it while `is_used` is asked.
+    /// Unmounts a volume that has driver options, unless `is_used` returns true. `is_used` runs
+    /// under the volume's lock, so a container must count as a user before it calls `mount`.
     pub(crate) fn unmount_unless(&self, name: &str, is_used: impl FnOnce() -> bool) -> Result<()> {
         if self.get(name)?.options.is_empty() {
             return Ok(());
@@ -329,7 +325,7 @@ impl Volumes {
     }
 }
 
-/// Takes off all that is mounted there, one over the other.
+/// Unmounts all mounts stacked at `target`.
 fn unmount(target: &Path) -> Result<()> {
     while options::is_mounted(target) {
         rustix::mount::unmount(target, rustix::mount::UnmountFlags::DETACH)
@@ -338,9 +334,8 @@ fn unmount(target: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Gives the data of a volume that is to go another name. The kernel refuses it
-/// while anything is mounted there: what is erased is the volume's own, never a
-/// server's or another folder's.
+/// Renames the data directory of a volume that is being deleted. The kernel refuses this while it
+/// is a mount point, so files on a server or in a bound directory are never deleted.
 fn uncover(doomed: &Path) -> std::io::Result<()> {
     match fs::rename(doomed.join(DATA), doomed.join("data")) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e),
@@ -353,7 +348,7 @@ fn erase(doomed: &Path) -> std::io::Result<()> {
     disk::remove_tree(doomed)
 }
 
-/// Docker's rule for names of the local driver.
+/// Validates a volume name by the rules of Docker's local driver.
 pub(crate) fn check_name(name: &str) -> Result<()> {
     if name.chars().count() < NAME_CHARS_MIN {
         return Err(Error::invalid(format!(
@@ -399,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_dockers() {
+    fn names_follow_dockers_rules() {
         assert!(check_name("data_1.x-y").is_ok());
         for bad in ["a", "-ab", "a/b", "a b", ".ab"] {
             assert_eq!(check_name(bad).expect_err(bad).kind, Kind::Invalid);
@@ -407,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_outlive_the_process_and_their_users_guard_them() {
+    fn volumes_persist_and_cannot_be_removed_while_in_use() {
         let folder = Folder::new("volumes");
         let volumes = Volumes::open(&folder.0).expect("opens");
         let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
@@ -432,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_erased_to_the_end_is_no_volume_and_in_nobodys_way() {
+    fn a_half_deleted_volume_is_cleaned_up_and_does_not_block_its_name() {
         let folder = Folder::new("volumes-half");
         let half = folder.0.join(".data.removed");
         fs::create_dir_all(half.join(DATA).join("old")).expect("makes");
@@ -472,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_costs_no_data() {
+    fn a_volume_with_a_damaged_record_is_still_loaded() {
         let folder = Folder::new("volumes-torn");
         let volumes = Volumes::open(&folder.0).expect("opens");
         volumes.create(named("data")).expect("creates");

@@ -1,4 +1,4 @@
-//! What connections survive, and what they do not.
+//! Tests of connections across removals, restarts, address changes and certificate changes.
 
 use super::*;
 use smol::io::AsyncReadExt as _;
@@ -13,16 +13,16 @@ pub(super) fn trust(by: &[&Authority], removed: &[&Node]) -> Trust {
 }
 
 #[test]
-fn a_removed_node_is_cut_off_and_stays_so() {
+fn a_removed_node_is_disconnected_and_cannot_reconnect() {
     smol::future::block_on(async {
         let (_, two, one) = joined([NodeRole::Manager; 2]).await;
         one.transport.trust(&trust(&[], &[&two])).expect("trusts");
-        // It is told why, now and whenever it tries again.
+        // The removed node gets the reason now and at every retry.
         let unwelcome = format!("Unwelcome({})", one.node);
         assert_eq!(name(&two.next().await), unwelcome);
         assert_eq!(two.disconnected().await, one.node);
         assert_eq!(one.disconnected().await, two.node);
-        // Neither way.
+        // Neither side can connect to the other.
         assert!(
             within(two.transport.open(&one.contact(), Kind::Api))
                 .await
@@ -36,7 +36,7 @@ fn a_removed_node_is_cut_off_and_stays_so() {
         assert!(one.events.is_empty());
         assert_eq!(name(&two.next().await), unwelcome);
         assert!(two.events.is_empty());
-        // Until it is taken in again.
+        // It can connect again once it is no longer listed as removed.
         one.transport.trust(&trust(&[], &[])).expect("trusts");
         let opened = within(two.transport.open(&one.contact(), Kind::Api)).await;
         assert!(opened.is_ok());
@@ -44,7 +44,7 @@ fn a_removed_node_is_cut_off_and_stays_so() {
 }
 
 #[test]
-fn a_removed_node_keeps_no_older_connection_by_a_stream() {
+fn removal_also_closes_a_replaced_connection_with_an_open_stream() {
     smol::future::block_on(async {
         let (_, two, one) = joined([NodeRole::Manager; 2]).await;
         let _ours = within(two.transport.open(&one.contact(), Kind::Api)).await;
@@ -59,14 +59,14 @@ fn a_removed_node_keeps_no_older_connection_by_a_stream() {
 }
 
 #[test]
-fn a_peer_that_restarts_elsewhere_is_the_same_peer() {
+fn a_peer_that_restarts_at_a_new_address_is_the_same_peer() {
     smol::future::block_on(async {
         let authority = authority();
         let (lower, higher) = keys();
         let stays = Node::with(&authority, NodeRole::Manager, &lower);
         let before = Node::with(&authority, NodeRole::Worker, &higher);
         meet(&stays, &before).await;
-        // As after `kill -9`: nobody says good-bye.
+        // As after `kill -9`: no close packet is sent.
         before.deafen();
         Timer::after(limits::AT_ONCE).await;
         let after = Node::with(&authority, NodeRole::Worker, &higher);
@@ -75,14 +75,14 @@ fn a_peer_that_restarts_elsewhere_is_the_same_peer() {
         let peer = stays.connected().await;
         assert_eq!((peer.node, peer.addr), (after.node.clone(), after.addr()));
         assert_eq!(number(&stays.received().await.1), 2);
-        // What is said goes there, whatever address is named.
+        // Messages go to the new address, even if the caller gives the old one.
         stays.transport.send(&before.contact(), &reported(3));
         assert_eq!(number(&after.received().await.1), 3);
     });
 }
 
 #[test]
-fn who_listens_hears_that_its_peer_was_started_anew() {
+fn a_stream_read_fails_when_the_peer_restarts() {
     smol::future::block_on(async {
         let authority = authority();
         let (lower, higher) = keys();
@@ -102,7 +102,7 @@ fn who_listens_hears_that_its_peer_was_started_anew() {
 }
 
 #[test]
-fn authorities_change_under_traffic_without_a_gap() {
+fn ca_rotation_under_traffic_loses_no_message() {
     smol::future::block_on(async {
         let (old, new) = (authority(), authority());
         let one = Node::new(&old, NodeRole::Manager);
@@ -153,7 +153,7 @@ fn authorities_change_under_traffic_without_a_gap() {
         }
         saying.await;
         within(counting).await;
-        // Who slept through it is not believed any more.
+        // A node that missed the rotation is no longer trusted.
         let late = Node::new(&old, NodeRole::Worker);
         let opened = within(late.transport.open(&one.contact(), Kind::Api)).await;
         assert!(opened.is_err());
@@ -161,7 +161,7 @@ fn authorities_change_under_traffic_without_a_gap() {
 }
 
 #[test]
-fn another_role_is_known_without_a_restart() {
+fn a_promotion_takes_effect_without_a_restart() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -171,7 +171,7 @@ fn another_role_is_known_without_a_restart() {
         manager.received().await;
         let promoted = membership(&authority, &worker.key, NodeRole::Manager, NOW);
         worker.transport.present(Some(&promoted)).expect("presents");
-        // It waits for the connection that says so.
+        // This message waits for the connection with the manager certificate.
         worker
             .transport
             .send(&manager.contact(), &Message::Consensus(vec![1]));
@@ -181,7 +181,7 @@ fn another_role_is_known_without_a_restart() {
 }
 
 #[test]
-fn who_leaves_is_gone_for_all() {
+fn a_node_that_leaves_can_neither_connect_nor_be_reached() {
     smol::future::block_on(async {
         let (_, two, one) = joined([NodeRole::Worker, NodeRole::Manager]).await;
         two.transport.present(None).expect("leaves");
@@ -199,7 +199,7 @@ fn who_leaves_is_gone_for_all() {
 }
 
 #[test]
-fn an_endpoint_that_moves_takes_its_connections_along() {
+fn connections_survive_a_rebind() {
     smol::future::block_on(async {
         let (_, roams, stays) = joined([NodeRole::Worker, NodeRole::Manager]).await;
         let any = "127.0.0.1:0".parse().expect("an address");
@@ -214,7 +214,7 @@ fn an_endpoint_that_moves_takes_its_connections_along() {
 }
 
 #[test]
-fn a_copied_card_is_refused_and_the_first_goes_on() {
+fn a_duplicate_node_key_is_rejected_and_the_original_stays() {
     smol::future::block_on(async {
         let authority = authority();
         let (lower, higher) = keys();
@@ -235,7 +235,7 @@ fn a_copied_card_is_refused_and_the_first_goes_on() {
         let (from, message) = loop {
             match manager.next().await {
                 Event::Heard(Heard::Received { from, message }) => break (from, message),
-                // It tries again.
+                // The duplicate keeps retrying.
                 other => assert!(name(&other).starts_with("Copied")),
             }
         };
@@ -244,19 +244,20 @@ fn a_copied_card_is_refused_and_the_first_goes_on() {
 }
 
 #[test]
-fn a_peer_that_falls_silent_is_noticed() {
+fn an_unresponsive_peer_is_disconnected() {
     smol::future::block_on(async {
         let (_, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
         two.deafen();
         let start = std::time::Instant::now();
-        // As probes would.
+        // Send a datagram, as a gossip probe would.
         one.transport.datagram(&two.contact(), b"ping".to_vec());
         assert_eq!(one.disconnected().await, two.node);
         assert!(start.elapsed() >= limits::SILENCE);
     });
 }
 
-/// One that stays, and its peer after a power cut of which it knows nothing.
+/// Returns a node and its peer. The peer has restarted after a power loss that the node has not
+/// noticed.
 async fn restarted_unnoticed() -> (Node, Node) {
     let authority = authority();
     let stays = Node::new(&authority, NodeRole::Manager);
@@ -265,7 +266,7 @@ async fn restarted_unnoticed() -> (Node, Node) {
     let to = before.contact();
     meet(&stays, &before).await;
     Timer::after(limits::AT_ONCE).await;
-    // The second time the real socket is let go.
+    // The second call closes the real socket.
     before.deafen();
     before.deafen();
     let member = membership(&authority, &key, NodeRole::Worker, NOW);
@@ -273,14 +274,14 @@ async fn restarted_unnoticed() -> (Node, Node) {
     (stays, start_at(to.addr, &key, || NOW, Some(&member)))
 }
 
-/// As if nothing had come for long.
+/// Marks a link as idle.
 async fn rest(link: &Link) {
     until(|| lock(&link.pulse).quiet > 0).await;
     lock(&link.pulse).quiet = limits::REST_LOOKS;
 }
 
 #[test]
-fn a_stream_begins_on_a_connection_that_lives_and_keeps_it_alive() {
+fn an_idle_connection_is_probed_before_and_while_a_stream_uses_it() {
     smol::future::block_on(async {
         let (stays, after) = restarted_unnoticed().await;
         if let Some(forgotten) = stays.link_to(&after) {
@@ -297,7 +298,7 @@ fn a_stream_begins_on_a_connection_that_lives_and_keeps_it_alive() {
 }
 
 #[test]
-fn a_restart_at_the_same_address_is_known_with_the_first_packet() {
+fn a_restart_at_the_same_address_is_detected_by_the_first_packet() {
     smol::future::block_on(async {
         let (stays, after) = restarted_unnoticed().await;
         let to = after.contact();
@@ -311,14 +312,14 @@ fn a_restart_at_the_same_address_is_known_with_the_first_packet() {
 }
 
 #[test]
-fn a_member_that_is_nowhere_is_found_on_the_local_link() {
-    /// The loopback's: the only one that tests may count on.
+fn an_unreachable_member_is_found_by_mdns() {
+    /// Returns the loopback interface's index, the only one that tests can rely on.
     fn loopback() -> Vec<u32> {
         vec![1]
     }
     smol::future::block_on(async {
         let authority = authority();
-        // Where the answer seems to come from is the kernel's choice.
+        // Bind to all addresses: the kernel chooses the response's source address.
         let any = "0.0.0.0:0".parse().expect("an address");
         let [one, two] = [key(), key()].map(|key| {
             let member = membership(&authority, &key, NodeRole::Manager, NOW);
@@ -333,7 +334,7 @@ fn a_member_that_is_nowhere_is_found_on_the_local_link() {
             let (lost, losses) = smol::channel::bounded(1);
             let shared = &node.transport.0;
             crate::threads::spawn(mdns::run(Arc::downgrade(shared), losses, loopback)).detach();
-            // Asks every now and then, as failing dials would.
+            // Trigger queries periodically, as failing dials would.
             crate::threads::spawn(async move {
                 while lost.send(()).await.is_ok() {
                     Timer::after(Duration::from_millis(200)).await;
@@ -353,25 +354,25 @@ fn a_member_that_is_nowhere_is_found_on_the_local_link() {
 }
 
 #[test]
-fn what_drives_a_connection_is_held_once() {
+fn the_connection_driver_future_stays_small() {
     smol::future::block_on(async {
         let (_, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
         let shared = one.transport.0.clone();
         let slot = shared.slot(&two.contact()).expect("a place");
         let link = slot.link().expect("is connected");
-        // A node has one for every other that it knows.
+        // A node has one such future per connected peer.
         let bytes = size_of_val(&link::run(shared, slot, link));
         assert!(bytes <= 3_000, "{bytes} bytes");
     });
 }
 
 #[test]
-fn a_stopped_endpoint_lets_go_of_its_port() {
+fn a_stopped_endpoint_releases_its_port() {
     smol::future::block_on(async {
         let (_, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
         let addr = two.addr();
         two.transport.stop().await;
-        // Another test may have been given it for a moment.
+        // Another test may briefly be using the port.
         until(|| std::net::UdpSocket::bind(addr).is_ok()).await;
         let again = start_at(addr, &key(), || NOW, None);
         assert_eq!(again.addr(), addr);

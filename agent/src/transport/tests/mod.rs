@@ -22,17 +22,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// Certificate time of all nodes but those that say otherwise.
+/// The default clock time of test nodes, in Unix seconds.
 const NOW: u64 = 1_900_000_000;
 const LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Nothing here takes so long, on a machine as busy as this one may be.
+/// Timeout for every wait. It is generous because the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A node of a cluster of tests.
+/// A node of a test cluster.
 struct Node {
     transport: Transport,
     events: Receiver<Event>,
-    /// What came in datagrams: sender, network, frame.
+    /// Received overlay frames: sender, VNI and frame.
     frames: Receiver<(NodeId, u32, Vec<u8>)>,
     key: Arc<NodeKey>,
     clock: Arc<Clock>,
@@ -47,7 +47,7 @@ fn key() -> Arc<NodeKey> {
     Arc::new(NodeKey::generate().expect("a key"))
 }
 
-/// Two keys, that of the lower id first.
+/// Generates two keys. The one with the lower node ID is first.
 fn keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
     let (one, two) = (key(), key());
     match node_id(one.public()) < node_id(two.public()) {
@@ -56,7 +56,7 @@ fn keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
     }
 }
 
-/// A certificate signed at `signed`.
+/// Returns a membership with a certificate issued at time `signed`.
 fn membership(by: &Authority, key: &NodeKey, role: NodeRole, signed: u64) -> Membership {
     let request = key.request().expect("a request");
     let issued = by.issue(&request, role, &"c1".into(), signed, LIFE);
@@ -102,7 +102,7 @@ fn start_at(
     }
 }
 
-/// Two members of one cluster that are connected: the first said something.
+/// Returns a CA and two connected members. The first one dialed.
 async fn joined(roles: [NodeRole; 2]) -> (Authority, Node, Node) {
     let authority = authority();
     let [one, two] = roles.map(|role| Node::new(&authority, role));
@@ -110,7 +110,7 @@ async fn joined(roles: [NodeRole; 2]) -> (Authority, Node, Node) {
     (authority, one, two)
 }
 
-/// The first says something to the second; both are told of the connection.
+/// Connects `one` to `two` with a message, and consumes the resulting events.
 async fn meet(one: &Node, two: &Node) {
     one.transport.send(&two.contact(), &report(1));
     two.received().await;
@@ -156,7 +156,7 @@ impl Node {
         }
     }
 
-    /// The next message, whatever happens to connections meanwhile.
+    /// Returns the next message, skipping all other events.
     async fn received(&self) -> (Peer, Message) {
         loop {
             if let Event::Heard(Heard::Received { from, message }) = self.next().await {
@@ -170,7 +170,7 @@ impl Node {
         slot.and_then(|slot| slot.link())
     }
 
-    /// From now on nothing gets in or out.
+    /// Drops all of this node's packets from now on, in both directions.
     fn deafen(&self) {
         let addr = self.addr();
         let endpoint = &self.transport.0.endpoint;
@@ -179,7 +179,7 @@ impl Node {
             .expect("rebinds");
     }
 
-    /// A connection as this node makes it, without what this node does then.
+    /// Connects with this node's credentials, without registering or driving the connection.
     async fn raw(&self, to: &Self) -> quinn::Connection {
         let standing = self.transport.0.standing().expect("is a member");
         let client = standing.client.clone();
@@ -189,7 +189,7 @@ impl Node {
     }
 }
 
-/// A socket that loses everything.
+/// A socket that drops all packets.
 #[derive(Debug)]
 struct Deaf(SocketAddr);
 
@@ -231,7 +231,7 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
     .expect("in time")
 }
 
-/// Until something holds.
+/// Polls until `what` returns true.
 async fn until(what: impl Fn() -> bool) {
     within(async {
         while !what() {

@@ -1,10 +1,10 @@
-//! Messages, datagrams and streams between nodes that may.
+//! Tests of messages, datagrams and streams between members.
 
 use super::*;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 #[test]
-fn both_know_who_the_other_is() {
+fn both_sides_learn_the_peers_id_and_role() {
     smol::future::block_on(async {
         let authority = authority();
         let manager = Node::new(&authority, NodeRole::Manager);
@@ -18,7 +18,7 @@ fn both_know_who_the_other_is() {
 
         let peer = manager.connected().await;
         assert_eq!((&peer.node, peer.role), (&worker.node, NodeRole::Worker));
-        // Back on the same connection.
+        // Replies use the same connection.
         for n in 0..10 {
             worker.transport.send(&manager.contact(), &report(n));
         }
@@ -30,12 +30,12 @@ fn both_know_who_the_other_is() {
 }
 
 #[test]
-fn datagrams_come_whole_and_none_is_too_large() {
+fn datagrams_arrive_intact_and_oversized_ones_are_dropped() {
     smol::future::block_on(async {
         let authority = authority();
         let one = Node::new(&authority, NodeRole::Manager);
         let two = Node::new(&authority, NodeRole::Worker);
-        // Kept while the node is dialed: the newest few.
+        // Only the newest few are queued while the node is dialed.
         for n in 0..10 {
             one.transport
                 .datagram(&two.contact(), vec![n; DATAGRAM_MAX]);
@@ -62,7 +62,7 @@ fn datagrams_come_whole_and_none_is_too_large() {
 }
 
 #[test]
-fn a_stream_carries_a_conversation() {
+fn a_stream_carries_a_request_and_its_response() {
     smol::future::block_on(async {
         let authority = authority();
         let worker = Node::new(&authority, NodeRole::Worker);
@@ -106,7 +106,7 @@ fn a_stream_carries_a_conversation() {
 }
 
 #[test]
-fn a_large_message_holds_up_no_small_ones() {
+fn a_large_message_does_not_delay_small_ones() {
     const LARGE: usize = 20 << 20;
     smol::future::block_on(async {
         let (_, one, two) = joined([NodeRole::Manager; 2]).await;
@@ -128,7 +128,7 @@ fn a_large_message_holds_up_no_small_ones() {
 }
 
 #[test]
-fn two_dialed_at_once_become_one_and_nothing_is_lost() {
+fn a_simultaneous_dial_leaves_one_connection_and_loses_nothing() {
     smol::future::block_on(async {
         for _ in 0..2 {
             let authority = authority();
@@ -147,7 +147,7 @@ fn two_dialed_at_once_become_one_and_nothing_is_lost() {
                 a.zip(b).is_some_and(|(a, b)| a.dialed != b.dialed)
             })
             .await;
-            // The other one goes, and nobody is told of that.
+            // The other connection closes without an event.
             let endpoints = [&one.transport.0.endpoint, &two.transport.0.endpoint];
             until(|| endpoints.iter().all(|it| it.open_connections() == 1)).await;
             assert!(one.events.is_empty() && two.events.is_empty());
@@ -156,10 +156,10 @@ fn two_dialed_at_once_become_one_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_full_control_lane_ends_the_connection() {
+fn a_full_control_lane_closes_the_connection() {
     smol::future::block_on(async {
         let (_, one, two) = joined([NodeRole::Manager; 2]).await;
-        // Nobody takes the events of `two`: its windows fill up, then the queue.
+        // The events of `two` are not consumed, so its windows fill up, and then the queue.
         let large = Message::Report(Box::new(Report {
             description: Some(skep_control::model::NodeDescription {
                 hostname: "h".repeat(200_000),
