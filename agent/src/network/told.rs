@@ -1,5 +1,8 @@
-//! What the cluster tells: its networks, who is where, its services. Kept in RUN, so that the rules of an
-//! agent that restarts are right before the cluster has spoken again.
+//! Applies and saves the state received from the cluster: networks, endpoint locations and
+//! services.
+//!
+//! The state is saved in the run directory, so that a restarted agent has correct rules before it
+//! receives the next update.
 
 use super::core::{Core, warn};
 use super::nft::Protocol;
@@ -16,10 +19,10 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 impl Core {
-    /// Services' names, ports and backends, all of them.
+    /// Replaces all service names, ports and backends.
     pub(super) fn set_routes(&mut self, routes: &Routes) -> Result<()> {
         self.is_told = true;
-        // First everybody can be reached, then anything is led there.
+        // Make the backends reachable before forwarding any traffic to them.
         warn("tunnels", self.set_tunnels(routes));
         let (ingress, own) = (self.ingress(), self.own_addresses());
         let set = self.set_services(Services::of(routes, ingress.as_ref(), &own));
@@ -27,12 +30,13 @@ impl Core {
         set
     }
 
-    /// Whether somebody told who is elsewhere: the last agent, before this one is.
+    /// Returns whether the tunnel state is known. Right after a restart, it comes from the previous
+    /// agent.
     pub(super) fn leads_on(&self) -> bool {
         self.tunnels.here.is_some()
     }
 
-    /// Nobody told of services: there are none.
+    /// Clears the restored services if no update has arrived since the agent started.
     pub(super) fn give_services_up(&mut self) -> Result<()> {
         if self.is_told {
             return Ok(());
@@ -43,7 +47,7 @@ impl Core {
     fn set_services(&mut self, services: Services) -> Result<()> {
         if services == self.services {
             self.reconcile_returns(false);
-            // A port that was another's may be free by now.
+            // A port that was in use may be free by now.
             self.take_service_ports();
             self.apply_firewall()?;
             return self.apply_balance();
@@ -52,30 +56,30 @@ impl Core {
         let last = std::mem::replace(&mut self.services, services);
         let before = last.backends();
         if leads == self.services.ports.is_empty() {
-            // The first port needs the way to backends elsewhere, and the last
-            // one takes it along.
+            // The first published port needs the ingress bridge, and removing the last one removes
+            // it.
             warn("links", self.reconcile_links());
         }
         let backends = self.services.backends();
         let (had, has) = (last.holders(), self.services.holders());
         self.ended
             .retain(|address| backends.contains(address) && had.get(address) == has.get(address));
-        // Before anybody is led there: tasks answer at published ports alone.
+        // Do this before forwarding traffic, since tasks only accept their published ports.
         self.reconcile_returns(false);
         self.take_service_ports();
         self.refresh_names();
         self.apply_firewall()?;
         self.apply_balance()?;
-        // UDP clients keep their port, and would be led to who is gone; TCP
-        // ends with its connection, and may go on until then.
+        // UDP clients keep their source port and would stay with a removed backend. TCP connections
+        // may continue until they close.
         let gone: BTreeSet<IpAddr> = before.difference(&backends).copied().collect();
         self.remember("services", &self.services);
         self.balance.forgetting.add_here(gone, true);
         Ok(())
     }
 
-    /// Holds the services' ports; what cannot be held is told, and not led
-    /// anywhere.
+    /// Allocates the services' host ports. A port that cannot be allocated causes a warning and is
+    /// not forwarded.
     pub(super) fn take_service_ports(&mut self) {
         let wanted = self.wanted_ports();
         let places = wanted.iter().map(|port| {
@@ -97,8 +101,8 @@ impl Core {
             let owner = &port.owner;
             let of = &port.published;
             let (protocol, host, number) = (of.protocol, of.host, of.port);
-            // Who has it of IPv4 has it of IPv6, too: the kernel would share some
-            // of UDP.
+            // If the IPv4 port is in use, skip IPv6 too. For UDP, the kernel might otherwise let
+            // both sockets share it.
             if self.ports.holds(owner, protocol, host, number)
                 || host == ANY_V6 && had.contains(&(protocol, number))
             {
@@ -126,7 +130,7 @@ impl Core {
         }
     }
 
-    /// Takes services' ports that were somebody else's and are free by now.
+    /// Retries the allocation of service ports that were in use.
     pub(super) fn take_left_ports(&mut self) {
         let mut troubles = self.troubles.iter();
         if troubles.any(|trouble| trouble.contains(" of service ")) {
@@ -134,14 +138,14 @@ impl Core {
         }
     }
 
-    /// Writes down for the next agent; the run folder is memory.
+    /// Saves a record for the next agent. It needs no fsync, since the run directory is in memory.
     pub(super) fn remember<T: Serialize>(&self, name: &str, what: &T) {
         let path = self.told.join(name);
         let written = disk::write_record(&path, what, Durability::Cached);
         warn("what the next agent is to know", written);
     }
 
-    /// What the agent before this one was told; a damaged record is none.
+    /// Restores the state that the previous agent saved. Ignores damaged records.
     pub(super) fn recall(&mut self) {
         let networks: Result<Option<Vec<NetworkRecord>>> =
             disk::read_record(&self.told.join("networks"));

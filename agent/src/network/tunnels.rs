@@ -1,9 +1,7 @@
-//! Overlays between nodes, as the node's core keeps them: a tunnel device in
-//! each overlay's bridge, and its entries.
+//! Reconciles the tunnel devices on each overlay's bridge, and their FDB and neighbour entries.
 //!
-//! Invariant: an overlay's addresses are the cluster's to give; here they are
-//! used as they are. A tunnel that cannot be made is told, and keeps nothing
-//! else from its work.
+//! Invariants: the cluster assigns overlay addresses, and this node uses them unchanged. A tunnel
+//! that cannot be created causes a warning and does not affect anything else.
 
 use super::core::Core;
 use super::endpoint;
@@ -21,11 +19,11 @@ use skep_control::routes::Routes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// What troubles of tunnels begin with.
+/// The prefix of all tunnel warnings.
 pub(super) const TROUBLE: &str = "WARNING: overlay networks ";
 
 impl Core {
-    /// What this node is to the others.
+    /// Sets this node's ID and VXLAN port.
     pub(super) fn set_underlay(&mut self, underlay: Underlay) -> Result<()> {
         if self.underlay.as_ref() == Some(&underlay) {
             return Ok(());
@@ -41,7 +39,7 @@ impl Core {
         self.reconcile_links()
     }
 
-    /// Where everybody is, as of now.
+    /// Updates the tunnels from the current locations of nodes and endpoints.
     pub(super) fn set_tunnels(&mut self, routes: &Routes) -> Result<()> {
         let tunnels = self
             .underlay
@@ -53,13 +51,15 @@ impl Core {
         self.tunnels = tunnels;
         self.remember("tunnels", &self.tunnels);
         if self.tunnels.here.is_none() {
-            // The next cluster has other paths, and the next agent is to know.
+            // Clear the path MTU, also for the next agent, since the next cluster has different
+            // paths.
             self.set_paths(&BTreeMap::new());
         }
         self.reconcile_links()
     }
 
-    /// A network as the kernel needs it, on this node.
+    /// Returns a network's configuration with this node's MTU, bridge MAC address and bridge
+    /// ownership.
     pub(super) fn shape_of(&self, record: &NetworkRecord) -> Shape {
         let mut shape = shape(record);
         if shape.vni != 0 && shape.mtu == 0 {
@@ -106,7 +106,7 @@ impl Core {
             return Vec::new();
         };
         let local = self.tunnels.local(found);
-        // Without an address, a device is of IPv4.
+        // A VXLAN device without a local address would use IPv4.
         let any = IpAddr::V6(std::net::Ipv6Addr::UNSPECIFIED);
         let local = local.or_else(|| here.data_path.is_ipv6().then_some(any));
         let vxlan = |shape: &Shape| Vxlan {
@@ -141,7 +141,7 @@ impl Core {
         wanted
     }
 
-    /// Makes tunnel devices and their entries what they are to be.
+    /// Reconciles the tunnel devices and their entries.
     pub(super) fn reconcile_tunnels(
         &mut self,
         wanted: &[WantedTunnel],
@@ -172,7 +172,7 @@ impl Core {
         self.troubles.extend(troubles);
     }
 
-    /// Makes a device and its entries what they are to be.
+    /// Reconciles one tunnel device and its entries.
     fn dig(
         &mut self,
         tunnel: &WantedTunnel,
@@ -212,8 +212,8 @@ impl Core {
         Ok(())
     }
 
-    /// A place with the very addresses that the cluster decided. Whoever had
-    /// them before, and is on the way out, is waited for.
+    /// Waits for the teardown of any containers that still hold the addresses assigned to this
+    /// endpoint.
     pub(super) fn wait_for_addresses(&mut self, network: &str, given: &EndpointSettings) {
         let given = endpoint::asked(given);
         let holders = self.leaving.holders(network, &given);
@@ -222,7 +222,7 @@ impl Core {
         }
     }
 
-    /// Puts right what somebody else changed.
+    /// Reverts external changes to the kernel's network state.
     pub(super) fn repair(&mut self) -> Result<()> {
         self.reap(|_| false);
         self.enable_forwarding(super::nft::Family::V4);
@@ -235,8 +235,8 @@ impl Core {
     }
 }
 
-/// A device has no address of its own. Only a VXLAN one needs IPv6 none the less,
-/// to answer for others.
+/// Prevents a tunnel device from getting an IPv6 address of its own. IPv6 stays enabled only on a
+/// VXLAN device that must proxy NDP.
 fn speaks_for_others(tunnel: &WantedTunnel, shape: &Shape) {
     let mut subnets = shape.subnets.iter();
     let answers = tunnel.vxlan.is_some() && subnets.any(|of| of.prefix.address.is_ipv6());

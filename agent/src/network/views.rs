@@ -1,5 +1,5 @@
-//! What readers see of the node's network: who is on it, what is published,
-//! what the operator must know.
+//! Read-only views of the node's network: attached containers, published ports and warnings for the
+//! operator.
 
 use super::core::Core;
 use super::nft::{Firewall, Prefix, has_drop_policy};
@@ -40,7 +40,7 @@ impl Core {
         }
     }
 
-    /// Whole sentences for `info`.
+    /// Returns the warnings as complete sentences for `info`.
     pub(super) fn warnings(&self) -> Vec<String> {
         let troubles = self.troubles.iter().cloned();
         let mut warnings: Vec<String> = troubles.chain(self.lans.troubles()).collect();
@@ -57,8 +57,8 @@ impl Core {
         warnings
     }
 
-    /// Overlays that have this node's own address among theirs: it joined from
-    /// elsewhere than those that were there when they were made.
+    /// Returns a warning for each overlay whose subnet contains this node's own address. This
+    /// happens if the node joins from a LAN that no node was on when the overlay was created.
     fn over_own_lan(&self) -> Vec<String> {
         let Some(here) = &self.tunnels.here else {
             return Vec::new();
@@ -78,8 +78,8 @@ impl Core {
         warnings
     }
 
-    /// Overlays that have addresses of one of this node's bridges: they were made on
-    /// another node, or before this one joined.
+    /// Returns a warning for each overlay that overlaps a local bridge network. This happens if it
+    /// was created on another node, or before this node joined.
     fn over_own_networks(&self) -> Vec<String> {
         let overlays = self.catalog.all().filter(|record| record.is_overlay());
         let clash = |overlay: &NetworkRecord| {
@@ -91,7 +91,7 @@ impl Core {
         overlays.filter_map(clash).collect()
     }
 
-    /// The name of a bridge network of this node that has addresses of that one.
+    /// Returns the name of a local bridge network that overlaps the subnets of `spec`.
     pub(super) fn bridge_over(&self, spec: &NetworkSpec) -> Option<String> {
         let blocks = spec.ipam.config.iter();
         let blocks: Vec<Prefix> = blocks.filter_map(|of| Prefix::parse(&of.subnet)).collect();
@@ -105,7 +105,7 @@ impl Core {
         found.map(|of| of.spec.name.clone())
     }
 
-    /// All ports that lead somewhere: containers' first.
+    /// Returns all published ports, first those of containers and then those of services.
     pub(super) fn published(&self) -> Vec<Published> {
         let containers = self
             .containers
@@ -116,11 +116,11 @@ impl Core {
 }
 
 impl Network {
-    /// Whether the swarm may have that network, as far as the own ones go of this
-    /// node, which is called `host`.
+    /// Checks a new swarm network against this node's bridge networks. `host` is the node's name,
+    /// for the error message.
     ///
     /// # Errors
-    /// One of them has its addresses.
+    /// Fails if their subnets overlap.
     pub(crate) async fn check_apart(&self, spec: NetworkSpec, host: &str) -> Result<()> {
         match self.act(move |core| core.bridge_over(&spec)).await {
             None => Ok(()),
@@ -131,8 +131,8 @@ impl Network {
     }
 }
 
-/// Every bridge is named: where Docker runs, too, what two containers on one of
-/// them send each other also passes those tables.
+/// Formats the warning about foreign DROP policies. It names every bridge, because if Docker also
+/// runs on the node, even traffic within one bridge passes those tables.
 fn dropped_by(tables: &[String], bridges: &[String]) -> String {
     // IPv4 and IPv6 have tables of the same name.
     let tables: std::collections::BTreeSet<&str> = tables.iter().map(String::as_str).collect();
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_firewall_is_to_let_every_network_through() {
+    fn drop_policy_warning_names_the_tables_and_all_bridges() {
         let [table, own, another] = ["filter FORWARD", "skep0", "br-1"].map(str::to_owned);
         let told = dropped_by(&[table.clone(), table], &[own, another]);
         assert!(

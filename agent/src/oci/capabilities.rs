@@ -1,8 +1,8 @@
-//! Capability sets as Docker makes them.
+//! Computes capability sets by Docker's rules.
 
 use crate::error::{Error, Result};
 
-/// In the kernel's numbering.
+/// The capability names, indexed by the kernel's numbers.
 const NAMES: [&str; 41] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -47,7 +47,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// What a container has when nobody asked for anything: Docker's fourteen.
+/// Docker's 14 default capabilities.
 const DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -73,9 +73,8 @@ impl Capabilities {
     pub(crate) const SYS_ADMIN: Self = Self(1 << 21);
     pub(crate) const MKNOD: Self = Self(1 << 27);
 
-    /// Docker's default, with the additions and without the drops; `ALL` in
-    /// either. What the node itself does not have (`available`) cannot be
-    /// given, and is left out.
+    /// Returns Docker's default set plus `add` and minus `drop`. Either list may contain `ALL`.
+    /// Capabilities that the node itself lacks (not in `available`) are omitted.
     pub(crate) fn choose(add: &[String], drop: &[String], available: Self) -> Result<Self> {
         Self::check(add, drop)?;
         let everything = |list: &[String]| list.iter().any(|c| c.eq_ignore_ascii_case("ALL"));
@@ -98,7 +97,7 @@ impl Capabilities {
         Ok(Self(chosen.0 & available.0))
     }
 
-    /// Whether every name is one, or `ALL`.
+    /// Checks that every name is a known capability or `ALL`.
     pub(crate) fn check(add: &[String], drop: &[String]) -> Result<()> {
         for (field, names) in [("CapAdd", add), ("CapDrop", drop)] {
             for name in names.iter().filter(|c| !c.eq_ignore_ascii_case("ALL")) {
@@ -108,7 +107,7 @@ impl Capabilities {
         Ok(())
     }
 
-    /// `NET_ADMIN`, `cap_net_admin`, `CAP_NET_ADMIN`.
+    /// Parses a name such as `NET_ADMIN`, `cap_net_admin` or `CAP_NET_ADMIN`.
     pub(crate) fn of(name: &str) -> Result<Self> {
         let upper = name.to_ascii_uppercase();
         let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
@@ -131,7 +130,7 @@ impl Capabilities {
         Self(self.0 & !other.0)
     }
 
-    /// As the runtime spec writes them.
+    /// Returns the names as they appear in the runtime spec.
     pub(crate) fn names(self) -> Vec<String> {
         NAMES
             .iter()
@@ -156,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn the_default_is_dockers() {
-        // What /proc/PID/status shows in a container of dockerd's.
+    fn default_set_matches_docker() {
+        // This is the value in /proc/PID/status of a dockerd container.
         assert_eq!(choose(&[], &[]), 0x0000_0000_a804_25fb);
     }
 
     #[test]
-    fn additions_and_drops_combine_as_dockers() {
+    fn additions_and_drops_combine_as_in_docker() {
         assert_eq!(choose(&["net_admin"], &["ALL"]), 1 << 12);
         assert_eq!(
             choose(&["CAP_SYS_ADMIN"], &["CAP_MKNOD"]),

@@ -1,25 +1,26 @@
-//! Weights and throttles of disks, as files of a container's cgroup. They are no
-//! part of the runtime spec: libcontainer fails the start of a container where
-//! the kernel lacks one of them, as it does without the BFQ scheduler.
+//! Translates block I/O weights and throttles into cgroup file writes.
+//!
+//! They are not part of the runtime spec, because libcontainer fails to start a container if the
+//! kernel lacks one of the files, as it does without the BFQ scheduler.
 
 use super::Device;
 use crate::error::{Error, Result};
 use skep_control::model::{HostConfig, ThrottleDevice};
 use std::path::Path;
 
-/// One limit.
+/// One block I/O limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DiskLimit {
     /// Docker's name for it.
     pub(crate) what: &'static str,
-    /// Files and what to write: the first that the kernel takes is enough.
+    /// Alternative cgroup files and their values. The first write that succeeds is enough.
     pub(crate) files: Vec<(&'static str, String)>,
 }
 
-/// All that `host` asks for.
+/// Returns the block I/O limits that `host` requests.
 ///
 /// # Errors
-/// A path that is none of `devices`.
+/// Fails if a device path is not in `devices`.
 pub(crate) fn disk_limits(
     host: &HostConfig,
     devices: &[Device],
@@ -61,11 +62,12 @@ pub(crate) fn disk_limits(
     Ok(limits)
 }
 
-/// For the device whose numbers and a space are given, or for all.
+/// Returns the files for a weight. `device` is `MAJOR:MINOR` followed by a space, or empty for all
+/// devices.
 fn weight(device: &str, weight: u16, cgroup_v2: bool) -> Vec<(&'static str, String)> {
     let plain = format!("{device}{weight}");
     if cgroup_v2 {
-        // Docker's 10 to 1000 are 1 to 10000 there.
+        // Scale Docker's range of 10 to 1000 to `io.weight`'s range of 1 to 10000.
         let stretched = 1 + u32::from(weight).saturating_sub(10) * 9999 / 990;
         let stretched = format!("{device}{stretched}");
         return vec![("io.bfq.weight", plain), ("io.weight", stretched)];
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_is_for_whichever_scheduler_there_is() {
+    fn weight_lists_a_file_for_each_io_scheduler() {
         let host = HostConfig {
             blkio_weight: 1000,
             ..HostConfig::default()

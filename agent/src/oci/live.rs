@@ -1,17 +1,17 @@
-//! Limits for a container that runs already, as files of its cgroup.
+//! Translates resource limits for a running container into cgroup file writes.
 
 use super::Facts;
 use super::resources::{cpu_quota, swap_limit};
 use skep_control::model::HostConfig;
 
-/// What to write: controller (of version 1), file, text; in this order.
+/// The writes to perform, in order: cgroup v1 controller name, file and value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Settings {
     pub(crate) values: Vec<(&'static str, &'static str, String)>,
     pub(crate) warnings: Vec<String>,
 }
 
-/// The settings for all that is set (not zero) in `host`, but for disks.
+/// Returns the writes for all nonzero limits in `host`, except block I/O.
 pub(crate) fn live_settings(host: &HostConfig, facts: &Facts) -> Settings {
     let mut settings = Settings::default();
     let machine = &facts.machine;
@@ -52,7 +52,7 @@ fn unified(host: &HostConfig, facts: &Facts, settings: &mut Settings) {
     if host.memory > 0 {
         set("memory", "memory.max", host.memory.to_string());
     }
-    // Version 2 counts swap beside memory, Docker together.
+    // cgroup v2 limits swap alone, while Docker's value is memory plus swap.
     if let Some(swap) = swap_limit(host).filter(|_| facts.machine.swap) {
         let beside = if swap < 0 {
             -1
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_versions_get_their_files() {
+    fn generates_files_for_cgroup_v1_and_v2() {
         let host = HostConfig {
             memory: 1000,
             memory_swap: 1500,

@@ -1,4 +1,4 @@
-//! What the image says and the user did not: Docker's rules, field by field.
+//! Fills the unset fields of a container's configuration from its image, by Docker's rules.
 
 use skep_control::model::Config;
 
@@ -48,7 +48,7 @@ pub(crate) fn merge(user: &mut Config, image: &Config) {
     }
 }
 
-/// The image's variables come first; the user's replace those of their name.
+/// Appends the image's variables after the user's, except those that the user has set.
 fn merge_env(user: &mut Vec<String>, image: &[String]) {
     let key = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
     let inherited = image
@@ -60,8 +60,8 @@ fn merge_env(user: &mut Vec<String>, image: &[String]) {
     *user = merged;
 }
 
-/// An entrypoint of the user's own takes no command from the image; an empty
-/// string as the only entrypoint clears the image's.
+/// Merges entrypoint and command. A user-specified entrypoint does not inherit the image's command.
+/// An entrypoint of one empty string clears the image's entrypoint.
 fn merge_command(user: &mut Config, image: &Config) {
     let given = |argv: &Option<skep_control::model::Argv>| {
         argv.as_ref().is_some_and(|argv| !argv.0.is_empty())
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_user_gets_the_image() {
+    fn unset_fields_come_from_the_image() {
         let mut user = Config::default();
         merge(&mut user, &image());
         assert_eq!(user.entrypoint, argv(&["/entry"]));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_users_words_win() {
+    fn user_settings_override_the_image() {
         let mut user = Config {
             cmd: argv(&["shell"]),
             env: vec!["MODE=user".to_owned()],

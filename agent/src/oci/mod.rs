@@ -1,16 +1,13 @@
-//! From a container as Docker describes it to an OCI runtime spec; pure.
+//! Translates a Docker container description into an OCI runtime spec. No I/O.
 //!
-//! Owns: Docker's defaults on Linux (capabilities, seccomp list, masked and
-//! read-only paths, devices, mounts), the merge of an image's configuration
-//! into a create call, users by name from the image's own files, and the
-//! translation of a service's task into a create call.
+//! Contains Docker's Linux defaults (capabilities, seccomp profile, masked and read-only paths,
+//! devices, mounts). It also merges an image's configuration into a create request, resolves user
+//! names from the image's own files, and translates a service's task into a create request.
 //!
-//! Invariant: same inputs, same spec. What this machine cannot do (a limit
-//! whose cgroup controller is missing) is left out and named in a warning;
-//! it is never a failure.
+//! Invariants: the same inputs produce the same spec. A feature that this machine lacks, such as a
+//! limit whose cgroup controller is missing, is omitted with a warning and never causes a failure.
 //!
-//! Does not know: files, processes, libcontainer. The spec is built as JSON,
-//! the form in which the specification defines it and libcontainer reads it.
+//! The spec is built as JSON, the form that the specification defines and libcontainer reads.
 
 mod capabilities;
 mod disks;
@@ -36,18 +33,18 @@ use serde::{Deserialize, Serialize};
 use skep_control::model::ContainerCreate;
 use std::path::{Path, PathBuf};
 
-/// A folder or file of the host seen in the container: binds, named and
-/// anonymous volumes (their folder), and the files that the agent generates
-/// (/etc/hosts, /etc/hostname, /etc/resolv.conf, secrets, configs).
+/// A host directory or file that is mounted into the container: a bind, the directory of a named or
+/// anonymous volume, or a file that the agent generates (/etc/hosts, /etc/hostname,
+/// /etc/resolv.conf, secrets, configs).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BindMount {
     pub(crate) source: PathBuf,
-    /// Only this of a volume, unless it is empty: the shim finds it below `source`.
+    /// If not empty, only this part of the volume is mounted. The shim resolves it below `source`.
     pub(crate) subpath: PathBuf,
-    /// Absolute, in the container.
+    /// The absolute path in the container.
     pub(crate) target: PathBuf,
     pub(crate) read_only: bool,
-    /// `rprivate` when empty, as Docker's.
+    /// Empty means `rprivate`, as in Docker.
     pub(crate) propagation: String,
     pub(crate) non_recursive: bool,
 }
@@ -65,7 +62,7 @@ impl Inputs {
         bind.read_only && !options.is_some_and(|options| options.read_only_non_recursive)
     }
 
-    /// Where the user's other mounts are that lie in a bind.
+    /// Returns the targets of the user's other mounts that lie below this bind.
     pub(crate) fn below<'a>(&'a self, bind: &'a BindMount) -> impl Iterator<Item = &'a Path> {
         let host = &self.create.host;
         let tmpfs = host.mounts.iter().filter(|of| of.kind == "tmpfs");
@@ -77,8 +74,9 @@ impl Inputs {
 }
 
 impl BindMount {
-    /// It lies where the runtime makes things of its own, and fails if there are any:
-    /// so it is in no spec, and the shim mounts it afterwards.
+    /// Returns whether the target is `/dev` or a default device. The runtime creates those itself
+    /// and fails if they exist. Such a mount is therefore left out of the spec, and the shim mounts
+    /// it afterwards.
     pub(crate) fn covers_runtime(&self) -> bool {
         let Ok(below) = self.target.strip_prefix("/dev") else {
             return false;
@@ -87,7 +85,7 @@ impl BindMount {
         made.any(|name| below.as_os_str() == *name)
     }
 
-    /// What the container mounts in it is to be seen on the host, too.
+    /// Returns whether mounts that the container makes below it should propagate to the host.
     pub(crate) fn is_shared(&self) -> bool {
         matches!(self.propagation.as_str(), "shared" | "rshared")
     }
@@ -96,42 +94,42 @@ impl BindMount {
 /// A namespace of the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Namespace {
-    /// A new one.
+    /// A new namespace.
     #[default]
     Private,
-    /// The host's.
+    /// The host's namespace.
     Host,
-    /// Joined: `/proc/PID/ns/…` of another container, RUN/netns/ID.
+    /// An existing namespace to join: another container's `/proc/PID/ns/…`, or RUN/netns/ID.
     Path(PathBuf),
 }
 
-/// What the runtime spec is made from: all that the agent resolved before.
+/// The inputs of the runtime spec, as resolved by the agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Inputs {
-    /// 64 hexadecimal characters.
+    /// The container ID: 64 hexadecimal characters.
     pub(crate) id: String,
-    /// With the image's configuration merged in ([`merge()`]).
+    /// The create request, with the image's configuration merged in ([`merge()`]).
     pub(crate) create: ContainerCreate,
-    /// Binds and volumes with their host folders, and generated files; tmpfs
-    /// mounts are read from `create`.
+    /// Binds and volumes with their host directories, and generated files. tmpfs mounts are read
+    /// from `create`.
     pub(crate) mounts: Vec<BindMount>,
     pub(crate) network: Namespace,
-    /// Only read when the mode in `create` is `container:…`.
+    /// The PID namespace to join. Only used if the mode in `create` is `container:…`.
     pub(crate) pid: Option<PathBuf>,
     pub(crate) ipc: Option<PathBuf>,
-    /// `/PARENT/ID`, in every hierarchy.
+    /// The cgroup path `/PARENT/ID`, the same in every hierarchy.
     pub(crate) cgroup_path: PathBuf,
-    /// The text of the file that `seccomp=FILE` named, if one did and the
-    /// client did not send its text itself.
+    /// The contents of the file named by `seccomp=FILE`, if the client sent a path instead of the
+    /// profile itself.
     pub(crate) seccomp_profile: Option<String>,
 }
 
 /// A device node of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Device {
-    /// Where the host has it.
+    /// The path on the host.
     pub(crate) host: PathBuf,
-    /// Where the container shall have it.
+    /// The path in the container.
     pub(crate) path: PathBuf,
     pub(crate) block: bool,
     pub(crate) major: u32,
@@ -140,32 +138,31 @@ pub(crate) struct Device {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Of `r`, `w`, `m`.
+    /// The cgroup device permissions: any of `r`, `w` and `m`.
     pub(crate) permissions: String,
 }
 
-/// What was found on this machine and in the image when the container was
-/// about to start.
+/// Information gathered from the host and the image just before the container starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Facts {
-    /// The mounted root.
+    /// The path of the mounted root file system.
     pub(crate) root: PathBuf,
     /// The image's own `/etc/passwd` and `/etc/group`; empty when missing.
     pub(crate) passwd: String,
     pub(crate) group: String,
-    /// The file that is mounted at `/etc/passwd`, if one is.
+    /// The contents of the file mounted at `/etc/passwd`, if there is one.
     pub(crate) mounted_passwd: Option<String>,
     pub(crate) machine: Machine,
-    /// What `create`'s devices, throttles and weights name; with `privileged`
-    /// all of the host's.
+    /// The devices named by the device, throttle and weight settings in `create`. With
+    /// `privileged`, all of the host's devices.
     pub(crate) devices: Vec<Device>,
-    /// A file that is this binary, for `--init`.
+    /// The path of this binary, for `--init`.
     pub(crate) init: PathBuf,
-    /// Where /dev/shm of the container is mounted whose IPC is shared.
+    /// The host path of the `/dev/shm` to bind-mount, if the IPC namespace is shared.
     pub(crate) shm: Option<PathBuf>,
 }
 
-/// What the kernel offers.
+/// The features that the kernel supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Machine {
     pub(crate) cgroup_v2: bool,
@@ -176,15 +173,15 @@ pub(crate) struct Machine {
     pub(crate) cpu: bool,
     pub(crate) cpuset: bool,
     pub(crate) blkio: bool,
-    /// Device rules hold: by the controller of v1, on v2 by a program of the
-    /// shim's own, which tells whether the kernel takes it.
+    /// Device rules can be enforced. cgroup v1 uses the devices controller. On v2 the shim loads
+    /// its own BPF program and reports whether the kernel accepts it.
     pub(crate) devices: bool,
-    /// What this node has itself and can therefore give.
+    /// The capabilities that this node has and can therefore grant.
     pub(crate) capabilities: Capabilities,
     pub(crate) seccomp: bool,
 }
 
-/// All that makes a container's first process.
+/// Everything needed to start a container's init process.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Plan {
     /// The runtime spec, `config.json`.

@@ -1,15 +1,15 @@
-//! The mount table: Docker's own, then the user's, sorted so that a mount
-//! never hides one that lies below it.
+//! Builds the container's mount table: Docker's system mounts, then the user's mounts, sorted so
+//! that no mount hides one below it.
 
 use super::{BindMount, Facts, Inputs};
 use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// Bytes of /dev/shm when nobody says: Docker's 64 MB.
+/// The default size of /dev/shm: 64 MB, as in Docker.
 const SHM_BYTES_DEFAULT: i64 = 64 << 20;
 
-/// Hidden behind an empty file or folder, unless `masked_paths` says otherwise.
+/// Paths that are hidden behind an empty file or directory, unless `masked_paths` overrides them.
 pub(crate) const MASKED: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
@@ -25,7 +25,7 @@ pub(crate) const MASKED: [&str; 12] = [
     "/sys/firmware",
 ];
 
-/// To be read only, unless `readonly_paths` says otherwise.
+/// Paths that are made read-only, unless `readonly_paths` overrides them.
 pub(crate) const READ_ONLY: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
@@ -38,7 +38,7 @@ fn mount(target: &str, kind: &str, source: &str, options: &[&str]) -> Value {
     json!({"destination": target, "type": kind, "source": source, "options": options})
 }
 
-/// All mounts of the container.
+/// Returns all mounts of the container.
 pub(super) fn mounts(
     inputs: &Inputs,
     facts: &Facts,
@@ -52,13 +52,13 @@ pub(super) fn mounts(
         .filter(|m| !taken(&m["destination"]))
         .collect();
     let mut user = user;
-    // Stable: of two mounts at one depth the later one of the user's wins.
+    // The sort is stable, so mounts of equal depth keep their order and the later one wins.
     user.sort_by_key(|m| depth(m["destination"].as_str().unwrap_or_default()));
     all.extend(user);
     Ok(all)
 }
 
-/// Warnings of binds that are asked to be shared, and cannot be.
+/// Returns a warning for each bind that requests shared propagation but has another mount below it.
 pub(super) fn unshared(inputs: &Inputs) -> impl Iterator<Item = String> {
     let shared = inputs.mounts.iter().filter(|bind| bind.is_shared());
     shared.filter_map(|bind| {
@@ -111,7 +111,7 @@ fn system_mounts(
     let writable = writable_cgroups.map_or(writable, |is| if is { "rw" } else { "ro" });
     let options = ["nosuid", "noexec", "nodev", "relatime", writable];
     table.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &options));
-    // Shows the queues of the IPC namespace it is in. Not every host has its own mounted.
+    // Mount a new mqueue, which shows the IPC namespace's queues. Not every host has one to bind.
     table.push(mount(
         "/dev/mqueue",
         "mqueue",
@@ -183,7 +183,7 @@ fn user_mounts(inputs: &Inputs, init: Option<&Path>) -> Result<Vec<Value>> {
     Ok(table)
 }
 
-/// Docker's flags, over which the user's words win.
+/// Builds a tmpfs mount with Docker's default flags, which the user's options override.
 fn tmpfs(target: &str, given: Vec<String>) -> Result<Value> {
     absolute(Path::new(target))?;
     let mut options = Vec::new();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_users_mounts_follow_by_depth_and_replace_dockers() {
+    fn user_mounts_are_sorted_by_depth_and_replace_system_mounts() {
         let mut inputs = Inputs::default();
         for (source, target) in [("/a", "/data/deep"), ("/b", "/data"), ("/c", "/dev/shm")] {
             inputs.mounts.push(BindMount {

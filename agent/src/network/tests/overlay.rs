@@ -1,5 +1,5 @@
-//! Overlays between two nodes, each a thread in a namespace of its own, with a
-//! wire between them.
+//! Tests of overlays between two nodes. Each node is a thread in its own namespace, and a veth pair
+//! connects them.
 
 use super::super::entries::Entry;
 use super::super::links::{Link, Veth};
@@ -17,7 +17,7 @@ use std::time::Instant;
 
 type Job = Box<dyn FnOnce(&mut Lab) + Send>;
 
-/// A node that does what it is told, on its own thread.
+/// A test node that runs submitted jobs on its own thread.
 pub(super) struct Node {
     jobs: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
@@ -59,8 +59,8 @@ impl Drop for Node {
     }
 }
 
-/// Two nodes, `one` at 192.0.2.1 and `two` at 192.0.2.2, with IPv6 as well,
-/// and a wire that carries `mtu` bytes.
+/// Runs a test with two nodes, `one` at 192.0.2.1 and `two` at 192.0.2.2. Both also have IPv6
+/// addresses, and their link has the MTU `mtu`.
 pub(super) fn two_nodes(mtu: u32, test: impl FnOnce(&Node, &Node)) {
     crate::require_root();
     let (one, two) = (Node::new(), Node::new());
@@ -107,7 +107,7 @@ fn addressed(name: &str, number: u8) -> Vec<Operation> {
     ]
 }
 
-/// An overlay as the cluster tells it.
+/// Returns an overlay network record as the cluster would send it.
 fn overlay(id: &str, vni: u32, subnet: &str, gateway: &str) -> NetworkRecord {
     let mut record = NetworkRecord {
         id: format!("{id}0123456789abcdef").as_str().into(),
@@ -159,7 +159,7 @@ pub(super) fn at(network: &str, ip: &str) -> Address {
     }
 }
 
-/// Routes with both nodes' tunnels ending at `ends`, and who is where.
+/// Returns routes with the tunnel endpoints `ends` and the given container addresses on each node.
 pub(super) fn routes(ends: [&str; 2], on_one: &[Address], on_two: &[Address]) -> Routes {
     let place = |node: &str, end: &str, own: &str| NodePlace {
         node: node.into(),
@@ -194,7 +194,7 @@ pub(super) const V4: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 const V6: [&str; 2] = ["2001:db8::1", "2001:db8::2"];
 
 impl Lab {
-    /// Tells the core what the cluster is.
+    /// Passes the underlay, networks and routes to the core.
     fn told(&mut self, node: &str, routes: &Routes) {
         let underlay = Underlay {
             node: node.into(),
@@ -205,7 +205,7 @@ impl Lab {
         self.core().set_routes(routes).unwrap();
     }
 
-    /// A container with the addresses that the cluster gave it.
+    /// Attaches a container with addresses that the cluster assigned.
     fn place(&mut self, name: &str, given: &[(&str, &str)]) -> (Live, PathBuf) {
         let first = given[0].0;
         self.attach_with(name, first, |attach| {
@@ -229,7 +229,7 @@ pub(super) fn tells(node: &Node, name: &'static str, routes: Routes) {
     node.run(move |lab| lab.told(name, &routes));
 }
 
-/// A container on a node that serves its name at port 80.
+/// Attaches a container on a node and starts a server on port 80 that replies with its name.
 pub(super) fn serves(
     node: &Node,
     name: &'static str,
@@ -298,7 +298,7 @@ fn containers_reach_each_other_across_nodes_and_no_other_network() {
         }
         assert_eq!(asks(&b_ns, "10.0.3.6"), None, "an internal one");
         assert_eq!(asks(&c_ns, "10.0.1.6"), None);
-        // The way out is each node's own.
+        // External traffic leaves through the container's own node.
         let listener = one.run(|_| TcpListener::bind("192.0.2.1:81").unwrap());
         std::thread::spawn(move || {
             while let Ok((mut stream, from)) = listener.accept() {
@@ -308,7 +308,7 @@ fn containers_reach_each_other_across_nodes_and_no_other_network() {
         let out = ask(&b_ns, (ip("192.0.2.1"), 81));
         assert_eq!(out.as_deref(), Some("out 192.0.2.2"), "masqueraded");
         stays_here(&a_ns, &b_ns);
-        // Large packets fit: the MTU is the path's.
+        // The MTU is derived from the path, so that large packets fit.
         let mtu = |netns: &Path| {
             let found = within(netns, || Links::open()?.found()).unwrap();
             found.link("eth0").unwrap().mtu
@@ -322,7 +322,7 @@ fn containers_reach_each_other_across_nodes_and_no_other_network() {
             let of = |name: &str| links(lab).into_iter().find(|l| l.name == name).unwrap();
             assert_eq!(of("vx-front0123456").mtu, 1450);
             assert_eq!(of("br-front0123456").mtu, 1450);
-            // With the last container of a network its links go.
+            // A network's links are removed with its last container.
             lab.core().detach(&a.attach.container);
             lab.core().repair().unwrap();
             let names: Vec<String> = links(lab).into_iter().map(|l| l.name).collect();
@@ -333,7 +333,7 @@ fn containers_reach_each_other_across_nodes_and_no_other_network() {
     });
 }
 
-/// Also where no gateway leads from one to the other: the network is internal.
+/// This must also work without a gateway between the subnets, as on an internal network.
 #[test]
 fn all_subnets_of_a_network_reach_each_other() {
     two_nodes(1500, |one, two| {
@@ -356,8 +356,8 @@ fn all_subnets_of_a_network_reach_each_other() {
     });
 }
 
-/// What is said to everybody on 10.0.1.0/24 is not carried to other nodes: what
-/// was said later, to one, comes first.
+/// Asserts that a broadcast on 10.0.1.0/24 does not reach other nodes: a unicast datagram sent
+/// after it arrives first.
 fn stays_here(from: &Path, to: &Path) {
     let heard = within(to, || Ok(UdpSocket::bind("0.0.0.0:7")?)).unwrap();
     heard.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -376,7 +376,7 @@ fn stays_here(from: &Path, to: &Path) {
 }
 
 #[test]
-fn an_overlay_with_the_addresses_of_the_nodes_lan_is_told() {
+fn warns_if_an_overlay_overlaps_the_node_lan() {
     lab(|lab| {
         for (ends, told) in [(V4, 0), (["10.0.1.77", "10.0.1.78"], 1)] {
             lab.told("one", &front_and_back(ends));
@@ -388,7 +388,7 @@ fn an_overlay_with_the_addresses_of_the_nodes_lan_is_told() {
 }
 
 #[test]
-fn a_port_of_tunnels_that_is_taken_is_told() {
+fn warns_while_the_vxlan_port_is_in_use() {
     lab(|lab| {
         let taken = UdpSocket::bind("0.0.0.0:4789").unwrap();
         lab.told("one", &front_and_back(V4));
@@ -405,9 +405,9 @@ fn a_port_of_tunnels_that_is_taken_is_told() {
     });
 }
 
-/// What the path carries changes, and everybody's packets with it.
+/// The containers' MTU follows changes of the link and path MTU.
 #[test]
-fn a_smaller_path_reaches_the_inner_end() {
+fn smaller_path_mtu_is_applied_inside_the_container() {
     two_nodes(1500, |one, _| {
         tells(one, "one", front_and_back(V4));
         let (live, netns) = serves(one, "a", &[("front", "10.0.1.5")]);
@@ -445,7 +445,7 @@ fn a_smaller_path_reaches_the_inner_end() {
 }
 
 #[test]
-fn ipv6_carries_and_is_carried() {
+fn ipv6_works_as_underlay_and_as_overlay() {
     two_nodes(1600, |one, two| {
         let told = routes(
             V6,
@@ -472,7 +472,7 @@ fn ipv6_carries_and_is_carried() {
 }
 
 #[test]
-fn a_container_that_moves_is_found_where_it_is() {
+fn address_that_moves_between_nodes_stays_reachable() {
     two_nodes(1500, |one, two| {
         let here = [at("front", "10.0.1.5")];
         let moving = [at("front", "10.0.1.6")];
@@ -490,7 +490,7 @@ fn a_container_that_moves_is_found_where_it_is() {
         tells(two, "two", told);
         let (b, _) = serves(one, "here", &[("front", "10.0.1.6")]);
         assert_eq!(asks().as_deref(), Some("here 10.0.1.5"));
-        // The next attempt has the same address, while the last one leaves.
+        // The replacement gets the same address while the previous container is being torn down.
         let container = b.attach.container.clone();
         one.run(move |lab| lab.core().detach(&container));
         let _ = serves(one, "again", &[("front", "10.0.1.6")]);
@@ -500,9 +500,9 @@ fn a_container_that_moves_is_found_where_it_is() {
     });
 }
 
-/// As when a node was removed, stopped what it ran, and joins again.
+/// Simulates a node that is removed, stops its containers and joins again.
 #[test]
-fn a_network_that_is_back_has_addresses_for_its_containers() {
+fn re_added_network_can_assign_addresses_again() {
     two_nodes(1500, |one, _two| {
         one.run(|lab| {
             lab.told("one", &routes(V4, &[at("front", "10.0.1.5")], &[]));
@@ -518,7 +518,7 @@ fn a_network_that_is_back_has_addresses_for_its_containers() {
 }
 
 #[test]
-fn the_ingress_network_has_the_nodes_own_address_and_leads_nobody_out() {
+fn ingress_bridge_has_the_node_address_and_tasks_get_no_gateway() {
     two_nodes(1500, |one, two| {
         let mut told = routes(V4, &[], &[at("ingress", "10.0.0.20")]);
         let published = service("ingress", &[], 8080);
@@ -527,7 +527,7 @@ fn the_ingress_network_has_the_nodes_own_address_and_leads_nobody_out() {
         tells(two, "two", told);
         let (task, _) = serves(two, "task", &[("ingress", "10.0.0.20")]);
         assert!(task.sandbox.endpoints["ingress"].gateway.is_empty());
-        // No container of it is here, and yet this node leads there.
+        // This node forwards to the task although it has no container on that network.
         let asked = one.run(|_| ask_here("10.0.0.20:80".parse().unwrap()).unwrap());
         assert_eq!(asked, "task 10.0.0.11");
         one.run(|lab| {
@@ -542,7 +542,7 @@ fn the_ingress_network_has_the_nodes_own_address_and_leads_nobody_out() {
 }
 
 #[test]
-fn thousands_of_endpoints_are_programmed_within_a_second() {
+fn thousands_of_endpoints_are_programmed_quickly() {
     two_nodes(1500, |one, _two| {
         one.run(|lab| {
             let far = |from: u16| {
@@ -570,7 +570,7 @@ fn thousands_of_endpoints_are_programmed_within_a_second() {
                 begun.elapsed()
             );
             assert_eq!(entries("vx-wide01234567").len(), 9000);
-            // Bounds for a machine that has other work.
+            // The limit is generous, to allow for a busy machine.
             assert!(made + moved < Duration::from_secs(20));
         });
     });

@@ -1,4 +1,4 @@
-//! What somebody else's hand takes away from an overlay, or puts there.
+//! Tests that repair reverts external changes to an overlay.
 
 use super::super::entries::Entry;
 use super::super::links::{Link, Vxlan, encoded};
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 #[test]
-fn the_ways_to_a_bridge_are_put_back() {
+fn repair_restores_bridge_routes_and_route_localnet() {
     two_nodes(1500, |one, _| {
         tells(one, "one", front_and_back(V4));
         serves(one, "a", &[("front", "10.0.1.5")]);
@@ -36,7 +36,7 @@ fn the_ways_to_a_bridge_are_put_back() {
 }
 
 #[test]
-fn what_somebody_takes_away_is_put_back_and_nothing_else_is_touched() {
+fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
     two_nodes(1500, |one, two| {
         let told = front_and_back(V4);
         tells(one, "one", told.clone());
@@ -47,7 +47,7 @@ fn what_somebody_takes_away_is_put_back_and_nothing_else_is_touched() {
         let reaches = || ask(&a_ns, (other, 80)).is_some();
         assert!(reaches());
         one.run(|lab| {
-            // Somebody else's device, with somebody else's entry.
+            // A foreign device with its own entry.
             let foreign = Operation::AddVxlan {
                 name: "foreign".into(),
                 alias: "not ours".into(),
@@ -110,7 +110,7 @@ fn what_somebody_takes_away_is_put_back_and_nothing_else_is_touched() {
                 name: "br-front0123456".into(),
                 mac: [2, 1, 1, 1, 1, 1],
             }],
-            // It learns, and hears of everything.
+            // Enable learning and flooding on the tunnel port.
             vec![Operation::SetController {
                 name: "vx-front0123456".into(),
                 bridge: "br-front0123456".into(),
@@ -136,7 +136,7 @@ fn what_somebody_takes_away_is_put_back_and_nothing_else_is_touched() {
                 let index = links.index("vx-front0123456").unwrap();
                 let mut less = wanted[1].clone();
                 less.remove(&entry);
-                // And one that nobody wants.
+                // Also add an unwanted entry.
                 less.insert(Entry::Neighbour {
                     ip: ip("10.0.1.99"),
                     mac: [2; 6],

@@ -1,4 +1,4 @@
-//! The packet filter's rules, and the flows that they led, while both change.
+//! Tests of nftables rule updates and their effect on existing flows.
 
 use super::*;
 use crate::network::conntrack::{Flows, forget};
@@ -9,12 +9,12 @@ use crate::network::rules::{PRIORITY_DESTINATION_NAT, base};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What led nobody astray was tried so often: a packet that meets a change
-/// needs half a microsecond's luck.
+/// The number of test flows and rule changes. Both are large because the race window is only half a
+/// microsecond.
 const FLOWS: u32 = 60_000;
 const CHANGES: usize = 500;
 
-/// Port 8080 of every loopback address leads to 8081 of one of these.
+/// Returns a ruleset that DNATs UDP port 8080 to port 8081 of one of the targets.
 fn leading(targets: [&str; 2]) -> Ruleset {
     let rule = vec![
         Expression::Family(Family::V4),
@@ -57,7 +57,7 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
                 changed.store(true, Ordering::Relaxed);
             });
             let client = UdpSocket::bind("0.0.0.0:0").unwrap();
-            // Each to another address is a flow of its own.
+            // Each destination address creates a separate flow.
             for flow in 0..FLOWS {
                 let to = std::net::Ipv4Addr::from(0x7f01_0000 + flow);
                 client.send_to(b"?", (to, 8080)).unwrap();
@@ -77,27 +77,27 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
 }
 
 #[test]
-fn a_table_stays_when_its_rules_change() {
+fn table_is_not_recreated_when_its_rules_change() {
     lab(|_| {
         let [one, other] = [["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]].map(leading);
         let mut firewall = Firewall::open().unwrap();
         let mut chains_after = |ruleset: &Ruleset| {
             firewall.apply(ruleset).unwrap();
             let chains = firewall.raw().unwrap();
-            // The header counts changes of any kind.
+            // Skip the header, which holds the ruleset generation counter.
             let chains = chains.iter().map(|chain| chain[4..].to_vec());
             chains.collect::<Vec<_>>()
         };
         let first = chains_after(&one);
         chains_after(&other);
-        // A new table would number its chains as the first one did.
+        // A recreated table would give its chains the same handles as the first one.
         assert_ne!(chains_after(&one), first);
     });
 }
 
-/// Its chains stay, and with them the one that tells what was in them.
+/// Flushing a table leaves its chains, including the marker chain that identifies its content.
 #[test]
-fn rules_that_somebody_takes_out_of_a_table_are_back() {
+fn repair_restores_flushed_rules() {
     lab(|lab| {
         let neighbour = lab.neighbour();
         lab.network("front", |_| {});
@@ -116,7 +116,7 @@ fn rules_that_somebody_takes_out_of_a_table_are_back() {
         assert_eq!(asks(), answer);
         let known = resolve(&web_ns, "web");
         assert_eq!(known, (0, vec![address(&web.sandbox, "front")]));
-        // What is right is left alone.
+        // A correct table is not rewritten.
         let chains = inside.raw().unwrap();
         lab.core().repair().unwrap();
         assert_eq!(inside.raw().unwrap(), chains);
@@ -124,7 +124,7 @@ fn rules_that_somebody_takes_out_of_a_table_are_back() {
 }
 
 #[test]
-fn a_kernel_that_counts_otherwise_is_believed() {
+fn differing_kernel_rule_count_is_adopted() {
     lab(|_| {
         let rules = leading(["127.0.0.1", "127.0.0.2"]);
         let prepared = Prepared::miscounted(TABLE, &rules);
@@ -137,7 +137,7 @@ fn a_kernel_that_counts_otherwise_is_believed() {
             }
             is_right
         };
-        // Written, and once more for the number of its rules.
+        // The table is written once, and again to record the kernel's rule count.
         assert_eq!([(); 4].map(|()| is_right()), [false, false, true, true]);
         Firewall::open().unwrap().empty(TABLE).unwrap();
         assert_eq!([(); 3].map(|()| is_right()), [false, true, true]);
@@ -145,9 +145,9 @@ fn a_kernel_that_counts_otherwise_is_believed() {
 }
 
 #[test]
-fn a_connection_that_is_over_is_left_to_the_kernel() {
+fn conntrack_cleanup_skips_closed_connections() {
     lab(|_| {
-        // Flows are tracked for rules that rewrite them.
+        // A NAT rule enables connection tracking in this namespace.
         let rules = leading(["127.0.0.1", "127.0.0.2"]);
         Firewall::open().unwrap().apply(&rules).unwrap();
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -160,7 +160,7 @@ fn a_connection_that_is_over_is_left_to_the_kernel() {
         drop(ends);
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
         drop(client);
-        // Its server aborts this one: what it was sent stays unread.
+        // The server resets this connection by closing it with unread data.
         let (mut client, aborts) = connect();
         client.write_all(b"?").unwrap();
         assert_eq!(aborts.peek(&mut [0]).unwrap(), 1);

@@ -1,14 +1,14 @@
-//! Published SCTP ports, by packets made by hand: the kernel that leads them
-//! need not have such sockets.
+//! Tests of published SCTP ports. They use hand-built packets, because a kernel that forwards SCTP
+//! need not support SCTP sockets.
 
 use super::*;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
 
-/// Kinds of chunks.
+/// SCTP chunk types.
 const INIT: u8 = 1;
 const INIT_ACK: u8 = 2;
 
-/// A socket that sees every SCTP packet of its namespace, headers included.
+/// Opens a raw socket that receives every SCTP packet in the namespace, including the IP header.
 fn socket(netns: &Path) -> UdpSocket {
     within(netns, || {
         let kind = SocketType::RAW;
@@ -23,7 +23,7 @@ fn socket(netns: &Path) -> UdpSocket {
     .unwrap()
 }
 
-/// The first packet of an association, or the answer to it.
+/// Builds an INIT or INIT ACK packet.
 fn packet(from: u16, to: u16, tag: u32, chunk: u8) -> Vec<u8> {
     let mut packet = [from.to_be_bytes(), to.to_be_bytes()].concat();
     packet.extend(tag.to_be_bytes());
@@ -37,7 +37,7 @@ fn packet(from: u16, to: u16, tag: u32, chunk: u8) -> Vec<u8> {
     packet
 }
 
-/// Ports and kind of the next packet.
+/// Returns the ports and chunk type of the next packet.
 fn next(socket: &UdpSocket) -> Option<(u16, u16, u8)> {
     let mut bytes = [0; 128];
     let length = socket.recv(&mut bytes).ok()?;
@@ -48,7 +48,7 @@ fn next(socket: &UdpSocket) -> Option<(u16, u16, u8)> {
 }
 
 #[test]
-fn sctp_ports_lead_in_and_back_and_are_balanced() {
+fn sctp_ports_are_forwarded_in_both_directions_and_balanced() {
     lab(|lab| {
         let neighbour = lab.neighbour();
         let id = lab.network("front", |_| {});
