@@ -1,8 +1,7 @@
-//! Names, published ports and live backends: what the leader says is published,
-//! with what nodes say is running.
+//! Builds the routing table of DNS names, published ports and backends. It combines the leader's
+//! service directory with the tasks that nodes report as running. The caller programs the datapath.
 //!
-//! **Invariant:** only tasks that run, are healthy and are wanted are backends.
-//! It does not know how a packet is led to one.
+//! Invariant: a task is a backend only while it is running, healthy and desired to run.
 
 use crate::model::*;
 use crate::wire::DirectoryEntry;
@@ -29,41 +28,40 @@ pub struct Names {
     /// Service name first, then aliases. For each NAME there is also
     /// `tasks.NAME`.
     pub names: Vec<String>,
-    /// What the names mean, at most one a family; none for `dnsrr`.
+    /// The VIPs that the names resolve to, at most one per family. Empty for `dnsrr`.
     pub virtual_ips: Vec<IpAddr>,
 }
 
-/// A container on a network of the cluster, healthy or not: frames for its
-/// address go to its node.
+/// A container's address on a cluster network, regardless of its health. Frames for the address are
+/// sent to its node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
     pub address: Address,
     pub node: NodeId,
-    /// The container's on that network.
+    /// The container's MAC address on that network.
     pub mac: [u8; 6],
 }
 
-/// A node as the others reach its containers.
+/// The information that other nodes need to reach a node's containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodePlace {
     pub node: NodeId,
-    /// Where its tunnels end.
+    /// The node's tunnel endpoint address.
     pub data_path: IpAddr,
-    /// UDP port of the connections between nodes there.
+    /// The UDP port for node-to-node connections at that address.
     pub port: u16,
-    /// It takes frames in datagrams of such a connection only.
+    /// The node has no VXLAN and accepts frames only as QUIC datagrams.
     pub lacks_vxlan: bool,
-    /// Largest packet of its link there, or that gets from there to all others,
-    /// in bytes; `None`: not known.
+    /// The MTU of its link, or its path MTU to all other nodes, in bytes. `None` if unknown.
     pub link_mtu: Option<u32>,
-    /// Its own addresses on the cluster's networks: answers to clients that it
-    /// led to a task elsewhere return there.
+    /// The node's own addresses on cluster networks. Replies to the ingress traffic that it
+    /// forwards to other nodes return to these addresses.
     pub addresses: Vec<Address>,
 }
 
-/// The MAC address that goes with an address, of several of one container on a
-/// network with the first: locally administered, `02:42`
-/// and the four bytes of an IPv4 address as Docker's, or a hash of an IPv6 one.
+/// Derives a locally administered MAC address from an IP address: `02:42` followed by the four
+/// bytes of an IPv4 address, as in Docker, or by a hash of an IPv6 address. A container with
+/// several addresses on a network uses the lowest.
 pub fn mac_of(ip: IpAddr) -> [u8; 6] {
     let tail = match ip {
         IpAddr::V4(ip) => ip.octets(),
@@ -80,8 +78,8 @@ pub fn mac_of(ip: IpAddr) -> [u8; 6] {
     [0x02, 0x42, a, b, c, d]
 }
 
-/// The id of a container's place on a network of the cluster, 64 hexadecimal
-/// digits as Docker's: every node can name it.
+/// Derives the id of a container's endpoint on a cluster network: 64 hexadecimal digits, as in
+/// Docker. Every node computes the same id.
 pub fn endpoint_id(network: &NetworkId, container: &ContainerId) -> String {
     let quarter = |part: u8| {
         let bytes = network.as_str().bytes().chain(container.as_str().bytes());
@@ -100,19 +98,19 @@ pub fn endpoint_id(network: &NetworkId, container: &ContainerId) -> String {
 pub struct ServiceRoute {
     pub service: ServiceId,
     pub name: String,
-    /// `dnsrr`: names answer with all backends, there is no virtual address.
+    /// `dnsrr`: there is no VIP, and names resolve to all backends.
     pub is_dnsrr: bool,
-    /// Ports of mode `ingress`: published on every node, to any backend.
+    /// Ports in `ingress` mode, which every node publishes and forwards to any backend.
     pub ports: Vec<PortConfig>,
     pub names: Vec<Names>,
-    /// By slot and task.
+    /// Sorted by slot and task.
     pub backends: Vec<Backend>,
-    /// Callers are led to backends on their own node, where there are some.
+    /// Connections go to backends on the client's own node, if there are any.
     pub prefers_local: bool,
 }
 
-/// A running container on a network of the cluster that has names of its own:
-/// one without a service, or a task with a chosen hostname.
+/// A running container on a cluster network with its own DNS names: a standalone container, or a
+/// task with a custom hostname.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NamedContainer {
     pub node: NodeId,
@@ -120,28 +118,28 @@ pub struct NamedContainer {
     pub addresses: Vec<IpAddr>,
 }
 
-/// All of it, by service id; replaces what was given before.
+/// The complete routing table, with services sorted by id. Each value replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routes {
     pub services: Vec<Arc<ServiceRoute>>,
     /// Every live container on a network of the cluster, this node's included.
     pub endpoints: Endpoints,
-    /// Every node that is not known to be gone, this one included; by id.
+    /// Every node that is not known to be down, including this one, sorted by id.
     pub nodes: Vec<NodePlace>,
-    /// Other nodes' containers that have names of their own; in order.
+    /// Other nodes' containers that have their own DNS names, sorted.
     pub containers: Vec<NamedContainer>,
 }
 
 impl Routes {
-    /// How much there is to go through for whoever is given them.
+    /// Returns the number of entries, as a measure of the cost of applying the routes.
     pub(crate) fn weight(&self) -> usize {
         let backends = self.services.iter().map(|of| 1 + of.backends.len());
         backends.sum::<usize>() + self.nodes.len() + self.endpoints.iter().count()
     }
 }
 
-/// Endpoints, by node and address. Those of one node are shared by all copies:
-/// one node's news are no reason to copy a hundred thousand.
+/// Endpoints sorted by node and address. Clones share each node's list, so that an update from one
+/// node does not copy 100,000 endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints(BTreeMap<NodeId, Arc<Vec<Endpoint>>>);
 
@@ -153,7 +151,7 @@ impl Endpoints {
         self.0.is_empty()
     }
 
-    /// All that is on `node` is this. Returns whether that is news.
+    /// Replaces the endpoints of `node`. Returns true if they changed.
     fn replace(&mut self, node: &NodeId, mut new: Vec<Endpoint>) -> bool {
         new.sort();
         let old = self.0.get(node).map_or(&[][..], |old| old);
@@ -192,36 +190,36 @@ impl FromIterator<Endpoint> for Endpoints {
     }
 }
 
-/// Routes that are kept up to date node by node: of many thousand tasks, those
-/// of one node are news.
+/// Maintains the routes incrementally, so that an update from one node touches only that node's
+/// tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     routes: Routes,
-    /// Services with backends on a node.
+    /// For each node, the services that have backends on it.
     on: BTreeMap<NodeId, BTreeSet<ServiceId>>,
-    /// The networks of the cluster: addresses on others are a node's own
-    /// matter.
+    /// The cluster's overlay networks. Addresses on other networks are node-local and ignored.
     overlays: BTreeSet<NetworkId>,
-    /// Containers without a service, which the leader told of.
+    /// Endpoints of standalone containers, as received from the leader.
     attached: Vec<Endpoint>,
     attachments: Vec<Attachment>,
 }
 
-/// What there is to reach on one node, as it says itself.
+/// The routing information that one node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Said {
     pub(crate) running: Vec<Running>,
-    /// Of each of its live containers, whether it serves or not.
+    /// The addresses of each live container, whether or not it is a backend.
     pub(crate) addresses: Vec<Vec<Address>>,
-    /// `None`: the node is not there.
+    /// `None` if the node is down.
     pub(crate) place: Option<NodePlace>,
-    /// Of its containers that have their own. This node's know each other.
+    /// The DNS names of its containers. Empty for this node, which resolves its own containers
+    /// locally.
     pub(crate) names: Vec<ContainerNames>,
 }
 
 impl Routing {
-    /// What is published and named, with what runs of it: `said` is by each
-    /// node, this one included.
+    /// Builds the routes from the service directory and `said`, the reports of all nodes including
+    /// this one.
     pub(crate) fn of(
         directory: &[DirectoryEntry],
         networks: &[Network],
@@ -269,8 +267,7 @@ impl Routing {
         &self.routes
     }
 
-    /// All that there is on these nodes is that. Returns whether it changes
-    /// anything.
+    /// Replaces the routing information of the given nodes. Returns true if the routes changed.
     pub(crate) fn renew(&mut self, said: Vec<(NodeId, Said)>) -> bool {
         let mut is_news = false;
         let mut nodes = BTreeSet::new();
@@ -290,8 +287,8 @@ impl Routing {
         self.serve(&nodes, running) || is_news
     }
 
-    /// A node says what its containers are called. Where those without a service
-    /// are, the leader says: no node can give itself another's address.
+    /// Matches a node's container names with addresses. A standalone container's addresses come
+    /// from the leader, so a node cannot claim another node's address.
     fn named(
         &self,
         node: &NodeId,
@@ -352,7 +349,8 @@ impl Routing {
         self.routes.endpoints.replace(node, new)
     }
 
-    /// `running` is by service all that runs on `nodes`; none where some did.
+    /// Replaces the backends on `nodes`. `running` has all their tasks by service, with an empty
+    /// list for a service that no longer runs there. Returns true if anything changed.
     fn serve(
         &mut self,
         nodes: &BTreeSet<NodeId>,
@@ -386,7 +384,7 @@ impl Routing {
     }
 }
 
-/// A task that runs, is healthy and is wanted.
+/// A task that is running, healthy and desired to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Running {
     pub(crate) service: ServiceId,
@@ -398,7 +396,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// What is seen of an assignment on `node`, if it is to be led to.
+    /// Returns the assignment's latest attempt if it should receive traffic.
     pub(crate) fn of(assigned: &Assigned, seen: &Seen, node: &NodeId) -> Option<Self> {
         let attempt = seen.latest()?;
         let is_up = attempt.status.state == TaskState::Running
@@ -425,7 +423,7 @@ fn endpoints<'a>(
     all.filter(|of| overlays.contains(&of.address.network))
 }
 
-/// Where one container is.
+/// Returns the endpoints of one container.
 fn container(node: &NodeId, addresses: &[Address]) -> impl Iterator<Item = Endpoint> {
     addresses.iter().filter_map(|address| {
         Some(Endpoint {
@@ -436,7 +434,7 @@ fn container(node: &NodeId, addresses: &[Address]) -> impl Iterator<Item = Endpo
     })
 }
 
-/// The MAC address of whoever has these addresses, on one network.
+/// Returns the MAC address on `network` of the container with these addresses.
 pub fn mac_on(addresses: &[Address], network: &NetworkId) -> Option<[u8; 6]> {
     let here = addresses.iter().filter(|of| of.network == *network);
     // IPv4 sorts before IPv6.
@@ -475,7 +473,8 @@ fn rank(backend: &Backend) -> (u64, &TaskId) {
 
 fn backend(service: &str, mut one: Running) -> Backend {
     let mut name = task_name(service, one.slot, Some(&one.node), &one.task);
-    // There is one for each task near, on every node: room to grow is a fifth of it.
+    // Every node stores one of these per relevant task, and spare capacity would be a fifth of its
+    // size.
     name.shrink_to_fit();
     one.addresses.shrink_to_fit();
     Backend {
@@ -511,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_called_as_its_node_says_on_the_network_that_it_names() {
+    fn a_task_name_resolves_to_its_address_on_the_named_network() {
         let on = |network: &str, last: u8| Address {
             network: network.into(),
             ip: [10, 0, 0, last].into(),
@@ -545,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_kept_node_by_node_are_those_made_of_all() {
+    fn incremental_updates_match_a_full_rebuild() {
         let entry = |service: &str| DirectoryEntry {
             service: service.into(),
             name: service.into(),
@@ -587,7 +586,7 @@ mod tests {
             let node = NodeId::from(["n1", "n2", "n3"][below(3) as usize]);
             let count = below(4);
             let running = (0..count).map(|at| Running {
-                // One is of a service that nobody knows.
+                // Service `d` is not in the directory.
                 service: ["a", "b", "c", "d"][below(4) as usize].into(),
                 slot: 1 + below(3),
                 task: format!("{node}{at}").as_str().into(),
@@ -598,7 +597,7 @@ mod tests {
             let running: Vec<Running> = running.collect();
             let count = below(4);
             let addresses = (0..count).map(|_| Address {
-                // One network is the node's own.
+                // One network is node-local.
                 network: ["n", "m", "own"][below(3) as usize].into(),
                 ip: [10, 0, 0, below(9) as u8].into(),
                 prefix_len: 24,
@@ -607,7 +606,7 @@ mod tests {
                 running,
                 addresses: addresses.map(|one| vec![one]).collect(),
                 place: None,
-                // A node has no names for another's containers.
+                // Names reported for another node's containers must be ignored.
                 names: (0..below(3)).map(|at| called(at, below(2))).collect(),
             };
             said.place = (below(4) > 0).then(|| NodePlace {

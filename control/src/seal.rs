@@ -1,38 +1,38 @@
-//! Payloads of a log at rest: sealed, so that a lost card tells nothing.
+//! Encrypts log payloads at rest, so that a lost disk reveals nothing.
 //!
 //! ```text
-//! sealed = key's name  nonce    ciphertext and tag
-//!          8 bytes     12 bytes ChaCha20-Poly1305; the frame's number is bound
+//! sealed = key id   nonce    ciphertext and tag
+//!          8 bytes  12 bytes ChaCha20-Poly1305; the frame number is associated data
 //! ```
-//! The name is derived from the key and says nothing about it: a wrong key is
-//! told apart from damage. A nonce is a random word of this start and a count
-//! within it, so that none comes twice under a key.
+//! The key id is derived from the key without revealing it, and distinguishes a wrong key
+//! from corruption. A nonce is a random 64-bit value chosen at startup plus a counter, so it
+//! does not repeat under one key. The caller stores the key.
 //!
-//! **Invariant:** what opens was sealed under this key, for this place in this
-//! log. That a whole file is the newest one is not said here; `consensus`
-//! deals with old disks. It knows not where the key is kept.
+//! Invariant: a payload decrypts only with the key and frame number that it was encrypted
+//! with. This does not prove that a whole file is the newest one; `consensus` handles
+//! restored disks.
 
 use crate::random::Random;
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{ChaCha20Poly1305, Nonce};
 use std::fmt;
 
-/// Bytes of a key.
+/// Key length in bytes.
 pub const KEY_BYTES: usize = 32;
 
 const NAME_BYTES: usize = 8;
 const NONCE_BYTES: usize = 12;
 const HEAD_BYTES: usize = NAME_BYTES + NONCE_BYTES;
 
-/// For the name only: no start's nonces begin with this.
+/// The nonce reserved for deriving the key id. No payload nonce can equal it.
 const NAME_NONCE: [u8; NONCE_BYTES] = [0xff; NONCE_BYTES];
 
-/// What a log is sealed with. Never shown.
+/// The encryption key of a log. Its `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LogKey([u8; KEY_BYTES]);
 
 impl LogKey {
-    /// `bytes` are from the operating system's source.
+    /// `bytes` must come from the operating system's random source.
     pub fn new(bytes: [u8; KEY_BYTES]) -> Self {
         Self(bytes)
     }
@@ -47,12 +47,12 @@ impl fmt::Debug for LogKey {
     }
 }
 
-/// What a log is sealed with, and was.
+/// A log's current and previous encryption keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogKeys {
-    /// What is written is sealed with this.
+    /// The key for all writes.
     pub now: LogKey,
-    /// What is there may be sealed with one of these; it is written anew then.
+    /// Keys that existing data may use. Such data is rewritten with the current key.
     pub before: Vec<LogKey>,
 }
 
@@ -63,16 +63,16 @@ impl From<LogKey> for LogKeys {
     }
 }
 
-/// Why a payload does not open.
+/// Why a payload cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Closed {
-    /// It was sealed with another key.
+    /// It was encrypted with another key.
     WrongKey,
-    /// It is not what was sealed, or not where it was.
+    /// It is corrupt, or belongs to another frame.
     Damaged,
 }
 
-/// A key in use.
+/// The cipher and nonce state for one key.
 pub(crate) struct Seal {
     key: LogKey,
     cipher: ChaCha20Poly1305,
@@ -94,7 +94,7 @@ impl Seal {
             msg: &[],
             aad: b"the name of a skep log key",
         };
-        // Sealing in memory fails only beyond 256 gigabytes.
+        // In-memory encryption fails only beyond 256 GB.
         let tag = cipher.encrypt(&Nonce::from(NAME_NONCE), whole);
         let mut name = [0; NAME_BYTES];
         for (to, from) in name.iter_mut().zip(tag.unwrap_or_default()) {
@@ -113,7 +113,7 @@ impl Seal {
         &self.key
     }
 
-    /// `payload` for the frame `seq`.
+    /// Encrypts `payload` for frame number `seq`.
     pub(crate) fn seal(&mut self, seq: u64, payload: &[u8], random: &mut Random) -> Vec<u8> {
         let mut nonce = [0; NONCE_BYTES];
         nonce[..8].copy_from_slice(&self.start.to_le_bytes());
@@ -134,7 +134,7 @@ impl Seal {
         bytes
     }
 
-    /// What was sealed for the frame `seq`.
+    /// Decrypts the payload of frame number `seq`.
     pub(crate) fn open(&self, seq: u64, sealed: &[u8]) -> Result<Vec<u8>, Closed> {
         let (head, body) = sealed.split_at_checked(HEAD_BYTES).ok_or(Closed::Damaged)?;
         let (name, nonce) = head.split_at(NAME_BYTES);
@@ -153,7 +153,7 @@ impl Seal {
 }
 
 fn fresh(random: &mut Random) -> u64 {
-    // The last one is the name's.
+    // Clear the lowest bit, so that the nonce can never equal `NAME_NONCE`.
     random.word() & !1
 }
 
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_opens_in_its_place_only() {
+    fn a_payload_decrypts_only_intact_and_at_its_frame_number() {
         let (mut sealing, mut random) = seal(1);
         let sealed = sealing.seal(7, b"tables", &mut random);
         assert!(!sealed.windows(6).any(|window| window == b"tables"));
@@ -185,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_key_is_no_damage() {
+    fn a_wrong_key_is_not_reported_as_corruption() {
         let (mut sealing, mut random) = seal(1);
         let sealed = sealing.seal(7, b"tables", &mut random);
         assert_eq!(seal(2).0.open(7, &sealed), Err(Closed::WrongKey));
     }
 
     #[test]
-    fn no_nonce_comes_twice() {
+    fn nonces_never_repeat() {
         let (mut sealing, mut random) = seal(1);
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..3 {
@@ -200,7 +200,7 @@ mod tests {
                 let sealed = sealing.seal(1, b"", &mut random);
                 assert!(seen.insert(sealed[NAME_BYTES..HEAD_BYTES].to_vec()));
             }
-            // The count comes round.
+            // Make the counter wrap around.
             sealing.count = u32::MAX - 20;
             sealing.start = fresh(&mut random);
         }

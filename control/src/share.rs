@@ -1,55 +1,54 @@
-//! Who gives which part of a file to whom, when many want the whole of it.
+//! Schedules the peer-to-peer transfer of a file's parts when many nodes need the file.
 //!
-//! A node with all of it gives each part once and sends whoever asks for it
-//! again to those who got it, so that it sends little more than one copy however
-//! many ask. Nodes give on what they have while they still take the rest.
+//! A node with the complete file serves each part once and refers further requests to the
+//! nodes that received it, so it sends little more than one copy in total. Downloaders serve
+//! the parts that they have while fetching the rest. The caller transfers and verifies data.
 //!
 //! ```text
-//! Taker  next ─► ask a source for any part it lacks ─► Giver  answer
-//!        granted ◄──────────────────────────────────── the rarest it has
+//! Taker  next ─► request any missing part ─► Giver  answer
+//!        granted ◄────────────────────────── the rarest part it has
 //!        arrived, failed, lied
 //! ```
 //!
-//! **Invariant:** a part is taken from one source at a time, and who lied is not
-//! asked again. It does not know what is in a part, nor how bytes travel.
+//! Invariant: a part is downloaded from one source at a time, and a source that sent corrupt
+//! data is never used again.
 
 use crate::model::*;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Parts that a node takes at once: each is in memory until it is checked.
+/// Maximum parts in flight per download. Each stays in memory until it is verified.
 pub const COMING_MAX: usize = 4;
-/// Of these from one source: one flows while the next is asked for.
+/// Maximum parts in flight from one source: one transfers while the next is requested.
 const OPEN_MAX: usize = 2;
-/// Nodes that one takes from, or is told of as others who take.
+/// Maximum sources per download, and maximum other downloaders that a source lists.
 pub const SOURCES_MAX: usize = 16;
-/// Failures one after the other until a source is given up.
+/// Consecutive failures after which a source is dropped.
 const FAILURES_MAX: u32 = 4;
-/// How long a source rests that had nothing to give, in milliseconds; doubles
-/// with each time.
+/// Minimum and maximum backoff for a source that had nothing to serve, in milliseconds. Doubles
+/// each time.
 const PAUSE_MS: [u64; 2] = [40, 640];
-/// How long one rests that failed; doubles, too.
+/// Base backoff for a source that failed, in milliseconds. Also doubles each time.
 const FAILED_MS: u64 = 500;
-/// Answers of nothing by every source until they are asked to give what others
-/// got.
+/// Empty responses from every source before requests insist on parts already served to others.
 const FRUITLESS_MAX: u32 = 2;
-/// Questions that insist, one after the other, until it is tried again without:
-/// one at first, twice as many each time that nothing else helps.
+/// Maximum consecutive insisting requests before a normal one is tried again. The run starts at one
+/// and doubles each time normal requests yield nothing.
 const INSISTED_MAX: u32 = 64;
-/// Without a part for so long, the rest is nowhere.
+/// A download is abandoned after this long without progress.
 const STARVED_MS: u64 = 30_000;
-/// For so long it is believed that a part is on its way to another node.
+/// How long after the last received part a source's `Answer::Soon` is still trusted.
 const SOON_MS: u64 = 60_000;
-/// Who did not ask for so long takes no more, and has nothing to give: a part
-/// takes a minute over the thinnest links.
+/// A downloader is forgotten after this long without a request. A part takes a minute over the
+/// slowest links.
 const TAKER_MS: u64 = 120_000;
 
-/// Some of a file's parts, a bit each.
+/// A set of a file's parts, as a bitmap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parts(Vec<u8>);
 
 impl Parts {
-    /// The first so many.
+    /// Returns the set of the first `count` parts.
     pub fn first(count: u32) -> Self {
         let mut parts = Self::default();
         (0..count).for_each(|part| parts.add(part));
@@ -83,54 +82,54 @@ impl Parts {
         self.below(u32::MAX)
     }
 
-    /// Those that a file of so many parts can have: another node may have said
-    /// more, and each would cost a look.
+    /// Iterates over the parts below `count`. The bound limits the work if a peer sends an
+    /// oversized bitmap.
     pub fn below(&self, count: u32) -> impl Iterator<Item = u32> {
         let bits = u32::try_from(self.0.len() * 8).unwrap_or(u32::MAX);
         (0..bits.min(count)).filter(|part| self.has(*part))
     }
 }
 
-/// What a node can give of a file.
+/// The parts of a file that a node can serve.
 #[derive(Clone, Copy, Debug)]
 pub struct Stock<'a> {
-    /// All parts of the file.
+    /// Total number of parts in the file.
     pub count: u32,
-    /// `None`: it has them all.
+    /// `None` if the node has all parts.
     pub has: Option<&'a Parts>,
-    /// On their way to it.
+    /// Parts that the node is downloading.
     pub coming: &'a Parts,
 }
 
-/// What is asked of a source.
+/// A request to a source for one part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
-    /// Any of these.
+    /// The missing parts. Any of them will do.
     pub lacks: Parts,
-    /// Nobody else gives any: also one that others got.
+    /// No source is serving any, so also serve a part that others have already received.
     pub insists: bool,
 }
 
-/// What a source says to a wish.
+/// A source's response to a part request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     Part(u32),
-    /// Some of it is on its way here.
+    /// The source is still downloading a requested part.
     Soon,
     Nothing,
 }
 
-/// What a source remembers of a file while others take it.
+/// A source's state for one file that it is serving.
 #[derive(Debug, Default)]
 pub struct Giver {
-    /// How often each part was given.
+    /// How often each part has been served.
     given: BTreeMap<u32, u32>,
     takers: BTreeMap<NodeId, Millis>,
 }
 
 impl Giver {
-    /// Answers a wish: the part that was given least often, and of equals
-    /// another one to each who asks.
+    /// Responds to a request with the least served part. Ties are broken differently for each
+    /// requester.
     pub fn answer(&mut self, now: Millis, from: &NodeId, stock: Stock<'_>, wish: &Wish) -> Answer {
         self.takers.retain(|_, last| last.plus(TAKER_MS) > now);
         self.takers.insert(from.clone(), now);
@@ -153,14 +152,14 @@ impl Giver {
         }
     }
 
-    /// A part that was granted was not taken.
+    /// Undoes a grant that the requester did not use.
     pub fn take_back(&mut self, part: u32) {
         if let Some(times) = self.given.get_mut(&part) {
             *times = times.saturating_sub(1);
         }
     }
 
-    /// Who else takes the file: the latest first, [`SOURCES_MAX`] at most.
+    /// Returns the file's other downloaders, most recent first, at most [`SOURCES_MAX`].
     pub fn others(&self, than: &NodeId) -> Vec<NodeId> {
         let mut others: Vec<_> = self
             .takers
@@ -177,15 +176,15 @@ impl Giver {
     }
 }
 
-/// Which of a file's holders keeps it when all of them need the room: each of them
-/// comes to the same one, and another file has another.
+/// Selects the holder that keeps a file when all holders need to free space. Every holder computes
+/// the same result, and different files go to different holders.
 pub fn keeper<'a>(file: &str, holders: impl IntoIterator<Item = &'a NodeId>) -> Option<&'a NodeId> {
     let number = |node: &NodeId| spread(&[file, node.as_str()].concat());
     let holders = holders.into_iter();
     holders.min_by_key(|node| (number(node), *node))
 }
 
-/// A number that differs from node to node.
+/// Hashes a string with 32-bit FNV-1a.
 fn spread(node: &str) -> u32 {
     node.bytes().fold(0x811c_9dc5, |hash: u32, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
@@ -194,19 +193,19 @@ fn spread(node: &str) -> u32 {
 
 #[derive(Debug, Default)]
 struct Source {
-    /// Questions and parts under way.
+    /// Number of requests and parts in flight.
     open: usize,
     rests_until: Millis,
-    /// Answers of nothing since a part was granted by anybody.
+    /// Empty responses since any source last granted a part.
     fruitless: u32,
     has_soon: bool,
     failures: u32,
-    /// How long its last part was on its way: longer from who is far or busy. 0:
-    /// none came yet, so it is tried.
+    /// Transfer time of its last part, which is longer for a distant or busy source. 0 before the
+    /// first part, so that new sources are tried first.
     took_ms: u64,
 }
 
-/// What is to be done next for a file.
+/// The next action of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
     Done,
@@ -214,26 +213,26 @@ pub enum Next {
         source: NodeId,
         wish: Wish,
     },
-    /// Until then, or until something comes.
+    /// Wait until this time or the next event.
     Wait(Millis),
-    /// Nobody has the rest.
+    /// No source has the remaining parts.
     Lost,
 }
 
-/// How far a node is that takes a file.
+/// The state of one file's download.
 #[derive(Debug)]
 pub struct Taker {
     lacks: Parts,
     coming: Parts,
-    /// Since when each of these is.
+    /// When each part in `coming` was granted.
     since: BTreeMap<u32, Millis>,
     sources: BTreeMap<NodeId, Source>,
     liars: BTreeSet<NodeId>,
-    /// A part came, or was on its way to another node.
+    /// When a part was last granted, received or announced as coming soon.
     fed_at: Millis,
-    /// A part came.
+    /// When a part last arrived.
     part_at: Millis,
-    /// Questions that are still to insist, and how many did the last time.
+    /// Insisting requests left in the current run. `insisted` is the length of the latest run.
     insisting: u32,
     insisted: u32,
 }
@@ -255,7 +254,7 @@ impl Taker {
         taker
     }
 
-    /// These may have some of it, too.
+    /// Adds nodes that may have parts of the file as sources.
     pub fn hear_of(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             if self.sources.len() < SOURCES_MAX && !self.liars.contains(&node) {
@@ -307,7 +306,8 @@ impl Taker {
         }
     }
 
-    /// Nobody gives anything without being pressed. Who failed is not waited for.
+    /// Returns true if no source serves parts without an insisting request. Ignores failing
+    /// sources.
     fn is_left_out(&self, now: Millis) -> bool {
         let is_soon = now.since(self.part_at) < SOON_MS;
         self.sources.values().all(|source| {
@@ -316,8 +316,8 @@ impl Taker {
         })
     }
 
-    /// A source would give that part, after a question that insisted or did not.
-    /// `false`: it is not wanted any more.
+    /// Records that a source granted `part`. `insisted` is the request's flag. Returns false if the
+    /// part is no longer needed.
     pub fn granted(&mut self, now: Millis, from: &NodeId, part: u32, insisted: bool) -> bool {
         let is_wanted = self.lacks.has(part) && !self.coming.has(part);
         if is_wanted {
@@ -336,7 +336,7 @@ impl Taker {
         is_wanted
     }
 
-    /// A source has nothing to give now.
+    /// Records that a source has nothing to serve at the moment.
     pub fn refused(&mut self, now: Millis, from: &NodeId, is_soon: bool) {
         if let Some(source) = self.sources.get_mut(from) {
             source.open = source.open.saturating_sub(1);
@@ -351,7 +351,7 @@ impl Taker {
         }
     }
 
-    /// A part is here, and right.
+    /// Records that a part was received and verified.
     pub fn arrived(&mut self, now: Millis, from: &NodeId, part: u32) {
         (self.fed_at, self.part_at) = (now, now);
         self.lacks.remove(part);
@@ -364,8 +364,8 @@ impl Taker {
         }
     }
 
-    /// A source was not reached, or broke off, in a part or before one.
-    /// Returns whether it is given up.
+    /// Records that a source was unreachable or disconnected, before or during a part. Returns true
+    /// if the source is dropped.
     pub fn failed(&mut self, now: Millis, from: &NodeId, part: Option<u32>) -> bool {
         part.into_iter().for_each(|part| self.coming.remove(part));
         let Some(source) = self.sources.get_mut(from) else {
@@ -381,7 +381,7 @@ impl Taker {
         is_over
     }
 
-    /// What a source gave was wrong.
+    /// Bans a source that sent corrupt data.
     pub fn lied(&mut self, from: &NodeId, part: u32) {
         self.coming.remove(part);
         self.sources.remove(from);
@@ -389,7 +389,7 @@ impl Taker {
     }
 }
 
-/// Nodes that take one file from each other, under virtual time.
+/// Simulates nodes that download one file from each other, in virtual time.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -399,10 +399,10 @@ mod tests {
 
     struct Node {
         id: NodeId,
-        /// It begins to take then, and has all by then.
+        /// Start time of its download. `until` is when its last part arrived.
         from: Millis,
         until: Option<Millis>,
-        /// `None`: it has all from the start.
+        /// `None` if it has the whole file from the start.
         taker: Option<Taker>,
         has: Parts,
         giver: Giver,
@@ -410,7 +410,7 @@ mod tests {
         lies: bool,
     }
 
-    /// A part on its way.
+    /// A part in flight.
     struct Moving {
         at: Millis,
         from: usize,
@@ -422,11 +422,11 @@ mod tests {
         format!("node{number}").into()
     }
 
-    /// Who is late begins at this time.
+    /// Start time of the late downloader.
     const LATE: Millis = Millis(60_000);
 
-    /// One node that has the file, some that lie, and others who take it, the
-    /// last one late if `has_late`. Returns all of them when every taker has it.
+    /// Simulates one seeder, `liars` corrupt sources and `takers` downloaders, of which the last
+    /// starts late if `has_late`. Returns the nodes once all downloads are complete.
     fn world(seed: u8, takers: usize, liars: usize, has_late: bool) -> Vec<Node> {
         let mut random = Random::new([seed; 32]);
         let mut nodes: Vec<Node> = (0..=takers + liars)
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn all_end_whole_and_the_first_sends_little_more_than_one_copy() {
+    fn all_downloads_complete_and_the_seeder_sends_about_one_copy() {
         for seed in 0..20 {
             for takers in [1, 2, 4, 9] {
                 let nodes = world(seed, takers, 0, false);
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_late_is_served_at_once() {
+    fn a_late_downloader_is_served_without_delay() {
         for seed in 0..20 {
             let nodes = world(seed, 5, 0, true);
             let took = nodes[5].until.expect("it has all").since(LATE);
@@ -543,14 +543,14 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_a_file_cannot_have_are_not_looked_at() {
+    fn parts_beyond_the_part_count_are_ignored() {
         let said = Parts::first(20);
         assert!(said.below(3).eq(0..3));
         assert!(said.below(30).eq(0..20));
     }
 
     #[test]
-    fn liars_are_dropped_and_nobody_else() {
+    fn only_corrupt_sources_are_banned() {
         for seed in 0..20 {
             let nodes = world(seed, 3, 2, false);
             for node in nodes.iter().skip(3) {
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_fails_rests_and_is_given_up_and_nobody_left_is_told() {
+    fn a_failing_source_backs_off_and_is_dropped_which_ends_the_download() {
         let mut taker = Taker::new(Millis(0), Parts::first(1), [id(0)]);
         let mut now = Millis(0);
         for time in 1..=FAILURES_MAX {
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn who_promises_for_ever_is_not_believed_for_long() {
+    fn a_source_that_always_answers_soon_is_not_trusted_for_long() {
         let [holder, liar, gone, own] = [0, 1, 2, 3].map(id);
         let none = Parts::default();
         let stock = Stock {
@@ -586,7 +586,7 @@ mod tests {
             has: None,
             coming: &none,
         };
-        // The holder gave both parts to a node that gives neither on.
+        // The holder served both parts to a node that does not share them.
         let mut giver = Giver::default();
         for part in [0, 1] {
             let mut lacks = Parts::default();
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_agree_on_who_keeps_a_file_and_share_the_burden() {
+    fn holders_agree_on_the_keeper_and_files_spread_over_holders() {
         let nodes: Vec<NodeId> = (0..3).map(id).collect();
         let files = (0..20).map(|number| format!("file{number}"));
         let keepers = files.map(|file| {
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_quick_is_asked_before_who_is_far_or_busy() {
+    fn the_fastest_source_is_tried_first() {
         let mut taker = Taker::new(Millis(0), Parts::first(3), [id(0), id(1)]);
         for part in [0, 1] {
             let source = id(part as usize);
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_taken_once_and_a_starving_node_gives_up() {
+    fn a_part_is_granted_once_and_a_stalled_download_gives_up() {
         let mut taker = Taker::new(Millis(0), Parts::first(2), [id(0), id(1)]);
         for source in [id(0), id(1)] {
             assert!(matches!(taker.next(Millis(0)), Next::Ask { source: of, .. } if of == source));

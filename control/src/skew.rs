@@ -1,11 +1,11 @@
 //! Translates the wall times in a node's reports to the leader's clock.
 //!
-//! A board without an RTC or NTP can be hours behind, and `service ps` would show
-//! a new task as hours old. These times are only for people to read.
+//! A node without an RTC or NTP can be hours behind, and `service ps` would show a new task as
+//! hours old. These times are for display only.
 
 use crate::model::*;
 
-/// A smaller difference between two clocks is left as it is, in nanoseconds.
+/// Clock differences up to this many nanoseconds are not corrected.
 const TOLERATED_NANOS: i64 = 30 * SECOND;
 const NANOS_PER_MS: i64 = SECOND / 1_000;
 
@@ -28,8 +28,9 @@ impl Skew {
         self.apply(seen, known);
     }
 
-    /// Measures it by an attempt that has just started or ended, as that has a time on
-    /// both of its node's clocks. `seen` has monotonic times of the leader already.
+    /// Measures the skew from an attempt that has just started or ended, because that event has
+    /// both a monotonic and a wall time. The monotonic times in `seen` are already on the leader's
+    /// clock.
     fn measure(&mut self, now: Millis, wall: WallTime, seen: &Seen, known: Option<&Seen>) {
         for attempt in &seen.attempts {
             let at = attempt.ended.or(attempt.running_since);
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_on_a_slow_clock_is_as_old_as_it_is() {
+    fn timestamps_from_a_slow_clock_are_shifted_to_the_leaders() {
         let (theirs, ours) = (WallTime(1_000 * SECOND), WallTime(4_000 * SECOND));
         let mut attempt = Attempt {
             created_at: theirs,

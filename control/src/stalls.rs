@@ -1,7 +1,7 @@
 //! The recent stalls of one link, from which timeouts are derived.
 //!
-//! A stall is a silence after which the same process answered again. A restart
-//! of the peer, or a long partition, says nothing about the link.
+//! A stall is a silence after which the same process responded again. A restart of the peer or a
+//! long partition does not count, because it implies nothing about the link.
 
 use crate::model::Millis;
 use std::collections::VecDeque;

@@ -1,10 +1,10 @@
-//! What a log entry does to the tables.
+//! The changes in a log entry, and how they are applied to the cluster state.
 
 use super::*;
 use crate::limits::weight;
 use serde::{Deserialize, Serialize};
 
-/// One result. Variants are only ever added at the end: logs outlive versions.
+/// One state change. Add variants only at the end, because newer versions must read existing logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     PutCluster(Box<Cluster>),
@@ -19,16 +19,16 @@ pub enum Change {
         status: UpdateStatus,
     },
     PutAssignment(Box<Assignment>),
-    /// Gives a pending assignment its node, once and for all.
+    /// Assigns a pending assignment to a node, permanently.
     Bind {
         assignment: AssignmentId,
         node: NodeId,
-        /// What it gets of the node's generic resources.
+        /// The generic resources allocated to it on the node.
         generic_resources: Vec<GenericResource>,
-        /// And its addresses.
+        /// The addresses allocated to it.
         addresses: Vec<Address>,
     },
-    /// Only forward; anything else is not carried out.
+    /// Advances the desired state. A step backward is ignored.
     SetDesired {
         assignment: AssignmentId,
         desired: TaskState,
@@ -36,21 +36,21 @@ pub enum Change {
     RemoveAssignment(AssignmentId),
     PutNetwork(Box<Network>),
     RemoveNetwork(NetworkId),
-    /// What managers seal their disks under from now on, if under anything.
+    /// Sets the autolock key, or disables autolock if `None`.
     SetUnlockKey(Option<UnlockKey>),
-    /// What is over, and seen to be, needs its addresses no more.
+    /// Frees the addresses of a task that is observed to have ended.
     ReleaseAddresses(AssignmentId),
     PutAttachment(Box<Attachment>),
     RemoveAttachment(ContainerId, NetworkId),
     PutFile(Box<StoredFile>),
     RemoveFile(FileId),
-    /// Something that no version before that one can read.
+    /// Test-only change that needs the given format version.
     #[cfg(any(test, feature = "next"))]
     Next(u16),
 }
 
 impl Change {
-    /// The version that it takes; see [`super::VERSION`].
+    /// Returns the format version needed to read this change. See [`super::VERSION`].
     pub(crate) fn since(&self) -> u16 {
         match self {
             #[cfg(any(test, feature = "next"))]
@@ -63,8 +63,8 @@ impl Change {
 }
 
 impl State {
-    /// Carries out one log entry: `index` becomes the version of what changed,
-    /// `at` its time for people to read.
+    /// Applies one log entry. `index` becomes the version of the changed objects, and `at` their
+    /// displayed timestamp.
     pub fn apply(&mut self, index: u64, at: WallTime, changes: Vec<Change>) {
         assert!(index > self.version, "log entries are applied in order");
         self.version = index;

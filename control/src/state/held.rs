@@ -1,39 +1,38 @@
-//! Which addresses of the cluster's networks somebody has, and up to where
-//! they were given out: what was free for longest is given next.
+//! Tracks the addresses in use on cluster networks, and the allocation cursors. Allocation
+//! continues from the cursor, so freed addresses are reused as late as possible.
 //!
-//! **Invariant:** an address is held exactly while an object of the tables
-//! names it.
+//! Invariant: an address is held exactly while an object in the cluster state references it.
 
 use super::*;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// How far a network's addresses and the cluster's network identifiers were
-/// given out. Part of the tables: every manager goes on at the same place.
+/// The allocation cursors for each network's addresses and for VNIs. They are replicated, so every
+/// manager continues from the same position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursors {
-    /// The last that was given out, of each family.
+    /// The last allocated address of each family.
     pub(super) addresses: BTreeMap<NetworkId, [Option<IpAddr>; 2]>,
     pub(super) vni: u32,
 }
 
-/// What is taken, by network; an index.
+/// Index of the addresses in use, by network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Held(BTreeMap<NetworkId, BTreeSet<IpAddr>>);
 
 impl State {
-    /// Somebody has it.
+    /// Returns true if the address is in use.
     pub(crate) fn is_held(&self, network: &NetworkId, ip: IpAddr) -> bool {
         let held = self.held.0.get(network);
         held.is_some_and(|held| held.contains(&ip))
     }
 
-    /// The address of a network and family that was given out last.
+    /// Returns the last allocated address of a network and family.
     pub(crate) fn last_given(&self, network: &NetworkId, is_v6: bool) -> Option<IpAddr> {
         self.cursors.addresses.get(network)?[usize::from(is_v6)]
     }
 
-    /// The network identifier that was chosen last; 0: none yet.
+    /// Returns the last allocated VNI, or 0 if there is none.
     pub(crate) fn last_vni(&self) -> u32 {
         self.cursors.vni
     }
@@ -51,7 +50,7 @@ impl State {
         }
     }
 
-    /// Nothing of that node is attached any more.
+    /// Removes all attachments of a node.
     pub(super) fn detach_all(&mut self, node: &NodeId) {
         let all = self.attachments.values().filter(|of| of.node == *node);
         let all = all.map(|of| (of.container.clone(), of.network.clone()));
@@ -60,7 +59,7 @@ impl State {
         }
     }
 
-    /// An object that had some addresses has others now.
+    /// Updates the index and the cursors when an object's addresses change from `before` to `now`.
     pub(super) fn rehold(&mut self, before: &[Address], now: &[Address]) {
         for address in before.iter().filter(|address| !now.contains(address)) {
             if let Some(held) = self.held.0.get_mut(&address.network) {

@@ -1,12 +1,14 @@
-//! Finding what a user names: full id, then exact name, then unique prefix of
-//! an id, as Docker does.
+//! Resolves a user's reference to an object as Docker does: by full id, then exact name, then
+//! unique id prefix.
 
 use super::*;
 use crate::refusal::Refusal;
 
 impl State {
+    /// Finds a service by id, name or id prefix.
+    ///
     /// # Errors
-    /// `service x not found`, or that the prefix is ambiguous.
+    /// `service x not found`, or the prefix is ambiguous.
     pub fn find_service(&self, argument: &str) -> Result<&Service, Refusal> {
         if let Some(found) = self.services.get(&ServiceId::from(argument)) {
             return Ok(found);
@@ -22,10 +24,10 @@ impl State {
         )
     }
 
-    /// `self_id` is what `self` names.
+    /// Finds a node by id, name, hostname or id prefix. The argument `self` means `self_id`.
     ///
     /// # Errors
-    /// `node x not found`, or that name or prefix is ambiguous.
+    /// `node x not found`, or the name or prefix is ambiguous.
     pub fn find_node(&self, argument: &str, self_id: Option<&NodeId>) -> Result<&Node, Refusal> {
         let id = match self_id {
             Some(id) if argument == "self" => id.clone(),
@@ -50,8 +52,10 @@ impl State {
         only("node", argument, starts.map(|(id, of)| (id.as_str(), of)))
     }
 
+    /// Finds a network by id, name or id prefix.
+    ///
     /// # Errors
-    /// `network x not found`, or that the prefix is ambiguous.
+    /// `network x not found`, or the prefix is ambiguous.
     pub fn find_network(&self, argument: &str) -> Result<&Network, Refusal> {
         if let Some(found) = self.networks.get(&NetworkId::from(argument)) {
             return Ok(found);
@@ -67,8 +71,10 @@ impl State {
         )
     }
 
+    /// Finds a secret or config by id, name or id prefix.
+    ///
     /// # Errors
-    /// `secret x not found`, or that the prefix is ambiguous.
+    /// `secret x not found`, or the prefix is ambiguous.
     pub fn find_file(&self, kind: FileKind, argument: &str) -> Result<&StoredFile, Refusal> {
         let is_kind = |file: &&StoredFile| file.kind == kind && !file.is_login();
         if let Some(found) = self.file(&FileId::from(argument)).filter(is_kind) {
@@ -84,7 +90,8 @@ impl State {
     }
 }
 
-/// The only entry whose id starts with `prefix`; `from` starts at it, in order.
+/// Returns the only entry whose id starts with `prefix`. `from` must yield ids in order, starting
+/// at `prefix`.
 fn only<'a, T>(
     noun: &str,
     prefix: &str,
@@ -103,7 +110,7 @@ fn only<'a, T>(
     }
 }
 
-/// Docker's wording, for all nouns.
+/// Returns Docker's "not found" error for any object type.
 pub(crate) fn not_found(noun: &str, argument: &str) -> Refusal {
     Refusal::not_found(format!("{noun} {argument} not found"))
 }

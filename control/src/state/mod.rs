@@ -1,9 +1,9 @@
-//! The replicated tables. [`Change`]s are results, not reasoning, so that
-//! nodes of different versions agree on what a change does.
+//! The replicated cluster state. A [`Change`] records the result of a decision and not its inputs,
+//! so that nodes of different versions apply it identically. Validation and authorization happen
+//! elsewhere.
 //!
-//! **Invariant:** equal changes in equal order give equal tables, and the
-//! version of an object is the log index of its last change. Who may change
-//! what, and why, is not known here.
+//! Invariant: the same changes in the same order produce the same state, and an object's version is
+//! the log index of its last change.
 
 mod change;
 mod held;
@@ -24,17 +24,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use totals::Totals;
 
-/// Removed nodes that are remembered; beyond it the first ones go. Their
-/// certificates will have run out, and no table knows them.
+/// Maximum number of removed nodes that are remembered. Beyond it the oldest are dropped: their
+/// certificates will have expired, and they have no node record.
 const REMOVED_MAX: usize = 4096;
 
-/// Names a [`Revision`].
+/// The key of a [`Revision`].
 pub type RevisionKey = (ServiceId, u64);
 
-/// Names an [`Attachment`].
+/// The key of an [`Attachment`].
 type AttachmentKey = (ContainerId, NetworkId);
 
-/// All that is wanted, with the indexes that planning needs.
+/// The cluster's desired state, with the indexes that planning needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     /// Log index of the last change.
@@ -48,20 +48,20 @@ pub struct State {
     attachments: BTreeMap<AttachmentKey, Attachment>,
     /// Secrets and configs.
     files: BTreeMap<FileId, Arc<StoredFile>>,
-    /// Nodes that were removed, with the log index of that.
+    /// Removed nodes, with the log index of their removal.
     removed: BTreeMap<NodeId, u64>,
     /// The latest wall time of any change.
     time: WallTime,
     lock: Lock,
     cursors: Cursors,
-    /// By how much the largest version that any change needed is above the
-    /// first: who reads less has no business with these tables.
+    /// The highest format version that any change has needed, as an offset from the first. Older
+    /// versions must not read this state.
     above_first: u16,
 
     service_names: BTreeMap<String, ServiceId>,
     network_names: BTreeMap<String, NetworkId>,
     file_names: BTreeMap<(FileKind, String), FileId>,
-    /// Nodes that are to manage, or have a raft id: few of many.
+    /// Index of the few nodes that have the manager role or a Raft id.
     managing: BTreeSet<NodeId>,
     by_service: BTreeMap<ServiceId, BTreeSet<(u64, AssignmentId)>>,
     by_node: BTreeMap<NodeId, BTreeSet<AssignmentId>>,
@@ -74,12 +74,11 @@ impl State {
     pub fn version(&self) -> u64 {
         self.version
     }
-    /// The latest wall time that any leader had when it proposed something: a
-    /// clock that is behind it is wrong.
+    /// Returns the latest wall time of any leader's proposal. A clock that is behind it is wrong.
     pub fn time(&self) -> WallTime {
         self.time
     }
-    /// Nodes that were removed and did not join again.
+    /// Returns the nodes that were removed and have not rejoined.
     pub fn removed(&self) -> impl Iterator<Item = &NodeId> {
         self.removed.keys()
     }
@@ -89,11 +88,11 @@ impl State {
     pub fn cluster(&self) -> Option<&Cluster> {
         self.cluster.as_ref()
     }
-    /// The version of the tables that reading them takes.
+    /// Returns the format version needed to read this state.
     pub(crate) fn needs(&self) -> u16 {
         FIRST + self.above_first
     }
-    /// How managers' secrets are to lie on their disks.
+    /// Returns the autolock state.
     pub fn lock(&self) -> &Lock {
         &self.lock
     }
@@ -103,7 +102,7 @@ impl State {
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
-    /// Those that are to be managers, or have a part in the agreement.
+    /// Returns the nodes that have the manager role or are Raft members.
     pub fn nodes_managing(&self) -> impl Iterator<Item = &Node> {
         let ids = self.managing.iter();
         ids.filter_map(|id| self.nodes.get(id))
@@ -120,7 +119,7 @@ impl State {
     pub fn networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values()
     }
-    /// Containers of nodes' own on networks of the cluster.
+    /// Returns the attachments of standalone containers to cluster networks.
     pub fn attachments(&self) -> impl Iterator<Item = &Attachment> {
         self.attachments.values()
     }
@@ -130,12 +129,11 @@ impl State {
     pub fn file(&self, id: &FileId) -> Option<&StoredFile> {
         self.files.get(id).map(Arc::as_ref)
     }
-    /// Content of everything that is kept like a secret or a config, logins for
-    /// registries too.
+    /// Returns the total size of all secrets, configs and registry logins, in bytes.
     pub(crate) fn file_bytes(&self) -> usize {
         self.files.values().map(|file| file.spec.data.len()).sum()
     }
-    /// Secrets, or configs, that users made.
+    /// Returns the user-created files of one kind, excluding registry logins.
     pub fn files(&self, kind: FileKind) -> impl Iterator<Item = &StoredFile> {
         let all = self.files.values().map(Arc::as_ref);
         all.filter(move |file| file.kind == kind && !file.is_login())
@@ -143,7 +141,7 @@ impl State {
     pub fn revision(&self, service: &ServiceId, number: u64) -> Option<&Arc<Revision>> {
         self.revisions.get(&(service.clone(), number))
     }
-    /// What services are made from, and what tasks still are.
+    /// Returns the services' current revisions and older ones that assignments still use.
     pub fn revisions(&self) -> impl Iterator<Item = &Revision> {
         self.revisions.values().map(Arc::as_ref)
     }
@@ -153,17 +151,17 @@ impl State {
     pub fn assignments(&self) -> impl Iterator<Item = &Assignment> {
         self.assignments.values()
     }
-    /// Of one service, by slot; also of one that is removed already.
+    /// Returns a service's assignments in slot order, even if the service has been removed.
     pub fn assignments_of(&self, service: &ServiceId) -> impl Iterator<Item = &Assignment> {
         let ids = self.by_service.get(service).into_iter().flatten();
         ids.filter_map(|(_, id)| self.assignments.get(id))
     }
-    /// Of one node.
+    /// Returns a node's assignments.
     pub fn assignments_on(&self, node: &NodeId) -> impl Iterator<Item = &Assignment> {
         let ids = self.by_node.get(node).into_iter().flatten();
         ids.filter_map(|id| self.assignments.get(id))
     }
-    /// Every service that has assignments, removed ones included.
+    /// Returns every service that has assignments, including removed services.
     pub fn services_assigned(&self) -> impl Iterator<Item = &ServiceId> {
         self.by_service.keys()
     }

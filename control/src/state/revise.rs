@@ -1,16 +1,15 @@
-//! Revisions: what the tasks of a service are made from, numbered.
+//! Creates revisions, the numbered versions of a service's task template.
 
 use super::*;
 
 impl State {
-    /// The changes that put a service into the tables, with a new revision if
-    /// its tasks would be made differently from now on.
+    /// Returns the changes that store a service, with a new revision if its task template changed.
     pub(crate) fn revised(&self, mut service: Service) -> Vec<Change> {
         let mut changes = Vec::new();
         let mut next = revision(&service);
         let now = self.revision(&service.id, service.revision);
         if now.is_none_or(|now| !makes_alike(now, &next)) {
-            // Above every revision that a task may still be made from.
+            // Choose a number above every revision that an assignment still uses.
             let assigned = self.assignments_of(&service.id);
             let highest = assigned.map(|assignment| assignment.revision).max();
             service.revision = highest.unwrap_or(0).max(service.revision) + 1;
@@ -22,9 +21,8 @@ impl State {
     }
 }
 
-/// Tasks of either are the same. What is published on every node is no matter
-/// of a task's, once it has its place where nodes lead clients: other ports
-/// there end no flow.
+/// Returns true if both revisions produce the same tasks. Once tasks are on the ingress network,
+/// changes to ingress ports do not affect them, so existing connections survive.
 fn makes_alike(now: &Revision, next: &Revision) -> bool {
     let of_task = |of: &Revision| {
         let ports = of.ports.iter().filter(|port| !port.is_ingress());
@@ -57,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ports_of_the_task_itself_make_others_of_tasks() {
+    fn only_host_ports_or_a_first_ingress_port_need_a_new_revision() {
         let port = |number, mode: &str| PortConfig {
             target_port: 80,
             published_port: number,

@@ -1,10 +1,9 @@
-//! The tables as bytes: what a compacted log starts with.
+//! Serializes the cluster state as the snapshot that starts a compacted log.
 
 use super::*;
 use serde::{Deserialize, Serialize};
 
-/// The tables alone; indexes are made again on reading. Fields are only ever
-/// added at the end.
+/// The state without its indexes, which are rebuilt on load. Add fields only at the end.
 #[derive(Serialize, Deserialize)]
 struct Tables {
     version: u64,
@@ -18,28 +17,28 @@ struct Tables {
     time: WallTime,
 }
 
-/// What tables got since: behind the first ones, whose readers do not look
-/// there. Absent in snapshots of before.
+/// The second snapshot section, appended after `Tables`, where older readers ignore it. Absent in
+/// older snapshots.
 #[derive(Default, Serialize, Deserialize)]
 struct Later {
     lock: Lock,
 }
 
-/// And behind those.
+/// The third snapshot section.
 #[derive(Default, Serialize, Deserialize)]
 struct Latest {
     cursors: Cursors,
     attachments: Vec<Attachment>,
 }
 
-/// And behind those.
+/// The fourth snapshot section.
 #[derive(Default, Serialize, Deserialize)]
 struct Newest {
     files: Vec<Arc<StoredFile>>,
 }
 
 impl State {
-    /// Everything, as postcard behind the version that it needs.
+    /// Serializes the state as postcard, prefixed with the format version that it needs.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let tables = Tables {
             version: self.version,
@@ -62,15 +61,15 @@ impl State {
         let newest = Newest {
             files: self.files.values().cloned().collect(),
         };
-        // Writing to memory of types without maps of unknown length cannot fail.
+        // In-memory serialization cannot fail for types without maps of unknown length.
         let bytes = postcard::to_allocvec(&(tables, later, latest, newest)).unwrap_or_default();
         mark(self.needs(), bytes)
     }
 
-    /// The tables again.
+    /// Restores the state from a snapshot.
     ///
     /// # Errors
-    /// When the bytes are not a snapshot: a later version's, or damaged.
+    /// The bytes are corrupt, or were written in a newer format.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, postcard::Error> {
         let (needs, bytes) = open(bytes);
         let (tables, rest) = postcard::take_from_bytes::<Tables>(bytes)?;

@@ -1,5 +1,5 @@
-//! Running totals over the tables, so that checking a limit or a port costs the
-//! same however many services there are.
+//! Running totals over the cluster state, so that the cost of checking a limit or a port does not
+//! depend on the number of services.
 
 use super::*;
 use crate::limits::weight;
@@ -10,7 +10,7 @@ pub(super) struct Totals {
     object_bytes: u64,
     /// The services that publish each port number.
     publishers: BTreeSet<(u32, ServiceId)>,
-    /// The services that ask for a fixed address.
+    /// The services that request a fixed address.
     with_fixed_address: BTreeSet<ServiceId>,
 }
 
@@ -46,7 +46,8 @@ impl Totals {
     }
 }
 
-/// Leaves out the status, which changes in place.
+/// Returns the size of a service's current and previous specs. Excludes the status, which changes
+/// in place.
 fn spec_weight(service: &Service) -> u64 {
     weight(&(&service.spec, &service.previous_spec))
 }
@@ -57,7 +58,7 @@ impl State {
         self.totals.replicas
     }
 
-    /// Returns the weight of all services, revisions, networks and labels of files.
+    /// Returns the total size of all service specs, revisions, network specs and file labels.
     pub(crate) fn object_bytes(&self) -> u64 {
         self.totals.object_bytes
     }
