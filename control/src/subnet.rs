@@ -1,12 +1,9 @@
-//! Blocks of addresses of either family: reading them, whether two overlap,
-//! and which of their addresses containers may have.
-//!
-//! It does not know who has which address.
+//! IPv4 and IPv6 subnets: parsing, overlap checks and the range of host addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A block of addresses, by its first one.
+/// A subnet, stored as its base address and prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
     base: u128,
@@ -16,7 +13,7 @@ pub(crate) struct Subnet {
 }
 
 impl Subnet {
-    /// Of `ADDRESS/BITS`; what is beyond the prefix is cut off.
+    /// Parses `ADDRESS/BITS` and clears the host bits.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (base, bits) = text.split_once('/')?;
         let base: IpAddr = base.parse().ok()?;
@@ -36,7 +33,7 @@ impl Subnet {
         })
     }
 
-    /// Of the usual size of an IPv6 network.
+    /// Returns the IPv6 /64 that contains `base`.
     pub(crate) fn of_64(base: Ipv6Addr) -> Self {
         Self {
             base: base.to_bits() & !u128::from(u64::MAX),
@@ -71,22 +68,21 @@ impl Subnet {
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.holds(other) || other.holds(self)
     }
-    /// The first usable address, which Docker gives to the gateway.
+    /// Returns the first usable address, which Docker assigns to the gateway.
     pub(crate) fn gateway(self) -> IpAddr {
         self.address(self.base | u128::from(self.bits < self.width()))
     }
-    /// The block of `bits` after `self`'s, if numbers reach so far.
+    /// Returns the next subnet of the same size, or `None` at the end of the address space.
     pub(crate) fn next(self) -> Option<Self> {
         let base = self.last().checked_add(1)?;
         let is_over = !self.is_v6 && base > u128::from(u32::MAX);
         (!is_over).then_some(Self { base, ..self })
     }
-    /// The first block of `bits` in it.
+    /// Returns the first block in this subnet with prefix length `bits`.
     pub(crate) fn first(self, bits: u32) -> Self {
         Self { bits, ..self }
     }
-    /// The first and the last address that a container may have: not the
-    /// network's, and not the broadcast address.
+    /// Returns the first and last host address, excluding the network and broadcast addresses.
     pub(crate) fn hosts(self) -> (u128, u128) {
         let (first, last) = (self.base, self.last());
         match (self.width() - self.bits, self.is_v6) {
@@ -98,21 +94,21 @@ impl Subnet {
     pub(crate) fn base(self) -> IpAddr {
         self.address(self.base)
     }
-    /// Its first and its last address.
+    /// Returns the first and last address of the subnet.
     pub(crate) fn ends(self) -> (u128, u128) {
         (self.base, self.last())
     }
-    /// One of its family, by number.
+    /// Converts a number to an address of this subnet's family.
     pub(crate) fn address(self, number: u128) -> IpAddr {
         match self.is_v6 {
             true => Ipv6Addr::from_bits(number).into(),
-            // The numbers of the family are no larger.
+            // IPv4 numbers fit in 32 bits.
             false => Ipv4Addr::from_bits(number as u32).into(),
         }
     }
 }
 
-/// An address as a number of its family.
+/// Converts an address to a number.
 pub(crate) fn number(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => u128::from(ip.to_bits()),
@@ -135,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_both_families_know_their_addresses() {
+    fn parses_subnets_and_computes_their_addresses() {
         let small = subnet("10.0.1.77/24");
         assert_eq!(small.to_string(), "10.0.1.0/24");
         assert_eq!(small.gateway().to_string(), "10.0.1.1");
@@ -155,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_overlap_within_a_family() {
+    fn subnets_overlap_only_within_one_family() {
         let large = subnet("10.0.0.0/8");
         let small = subnet("10.3.0.0/16");
         assert!(large.overlaps(small) && small.overlaps(large));

@@ -1,36 +1,35 @@
-//! What the leader has told each node and which of it they have: whoever
-//! lacks something is told, at once and then again with growing pauses.
+//! Tracks which assignment set and bulletin the leader has sent to each node, and which the node
+//! has acknowledged. Updates are sent immediately and retried with exponential backoff. The caller
+//! builds the messages.
 //!
-//! **Invariant:** a node is told only what changed for it, and silence follows
-//! once it has said that it has it; nodes that nothing happens to cost nothing.
-//! What exactly is said is not known here.
+//! Invariant: a node is sent only what changed for it, and nothing more once it has acknowledged
+//! that. Unaffected nodes cost nothing.
 
 use crate::model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// First pause before something is said again, in milliseconds. Doubled each
-/// time.
+/// Initial retry interval in milliseconds. Doubles with each retry.
 const PAUSE_MS_MIN: u64 = 500;
-/// Longest pause, in milliseconds: nodes that are down for days cost one
-/// attempt in that time.
+/// Maximum retry interval in milliseconds. A node that is down for days costs one attempt per
+/// interval.
 const PAUSE_MS_MAX: u64 = 30_000;
-/// Who was told something and has said nothing for so long is silent, in
-/// milliseconds: six messages were in vain.
+/// A node counts as silent after this many milliseconds without a response, which covers six
+/// attempts.
 const SILENT_MS: u64 = 30_000;
-/// The same without a connection, in milliseconds: who can be reached is within
-/// two dials, and who only starts anew is back before, or missed by all.
+/// The same timeout for a node without a connection, in milliseconds. A reachable node connects
+/// within two dials. A restarting node is back sooner, or else all nodes detect it as down.
 const UNREACHED_MS: u64 = 6_000;
-/// Nodes that the leader dials in a second, where that is a small board: of
-/// thousands whose connections had rested many are late for no fault of theirs.
+/// Connections per second that a leader on a small machine can open. When thousands of idle
+/// connections must be reopened, many nodes respond late only because of this limit.
 const DIALS_PER_S: u64 = 200;
 
-/// Bulletins that a leader says in a millisecond, to be on the safe side: each
-/// is encoded, encrypted and sent. After one for everybody it rests for as long
-/// as that took, so that a hundred changes in a row are a few bulletins for each
-/// of thousands. Whoever gets something to do is told at once.
+/// Conservative estimate of the bulletins that a leader can encode, encrypt and send per
+/// millisecond. After a broadcast it pauses for the estimated duration, so that a hundred
+/// consecutive changes become a few bulletins per node. A node with new assignments is updated
+/// immediately.
 const BULLETINS_PER_MS: u64 = 20;
 
-/// What one node lacks.
+/// The updates to send to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Lack {
     pub(crate) node: NodeId,
@@ -38,12 +37,12 @@ pub(crate) struct Lack {
     pub(crate) bulletin: bool,
 }
 
-/// One kind of thing that a node is told, by log index.
+/// The desired and acknowledged log index of one kind of update.
 #[derive(Clone, Copy, Debug, Default)]
 struct Level {
     wanted: u64,
     had: u64,
-    /// It was said since the last change.
+    /// The update has been sent since its last change.
     is_said: bool,
 }
 
@@ -65,9 +64,9 @@ struct Line {
     bulletin: Level,
     again_at: Option<Millis>,
     pause_ms: u64,
-    /// Since when it has something to answer.
+    /// When the oldest unanswered update was sent.
     asked_at: Option<Millis>,
-    /// From when on it is silent if there is no connection to it either.
+    /// When the node becomes silent if it has no connection.
     missed_at: Option<Millis>,
     is_silent: bool,
 }
@@ -82,21 +81,21 @@ impl Line {
     }
 }
 
-/// What all nodes were told.
+/// The delivery state of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
     lines: BTreeMap<NodeId, Line>,
-    /// Who may have to be told something that was not said yet.
+    /// Nodes that may have unsent updates.
     fresh: BTreeSet<NodeId>,
-    /// Who lacks nothing but a bulletin that can wait until then.
+    /// Nodes that lack only a bulletin, which can wait until `rests_until`.
     patient: BTreeSet<NodeId>,
     rests_until: Millis,
-    /// Every `again_at` of the lines.
+    /// Index of every node's `again_at`.
     timers: BTreeSet<(Millis, NodeId)>,
 }
 
 impl Told {
-    /// A node that lacks everything.
+    /// Adds a node that needs both its assignments and a bulletin.
     pub(crate) fn add(&mut self, node: &NodeId, index: u64) {
         self.want_assignment(node, index);
         self.want_bulletin(node, index);
@@ -111,21 +110,21 @@ impl Told {
         }
     }
 
-    /// Its assignment is another one since `index`.
+    /// Records that the node's assignments changed at `index`.
     pub(crate) fn want_assignment(&mut self, node: &NodeId, index: u64) {
         let line = self.lines.entry(node.clone()).or_default();
         line.assignment.want(index);
         self.fresh.insert(node.clone());
     }
 
-    /// What it is to know is something else since `index`.
+    /// Records that the node's bulletin changed at `index`.
     pub(crate) fn want_bulletin(&mut self, node: &NodeId, index: u64) {
         let line = self.lines.entry(node.clone()).or_default();
         line.bulletin.want(index);
         self.fresh.insert(node.clone());
     }
 
-    /// The same for every node.
+    /// Records that every node's assignments or bulletin changed at `index`.
     pub(crate) fn want_all(&mut self, index: u64, is_assignment: bool) {
         for line in self.lines.values_mut() {
             match is_assignment {
@@ -136,8 +135,8 @@ impl Told {
         self.fresh.extend(self.lines.keys().cloned());
     }
 
-    /// It says what it has. Less than before is believed, too: it may have
-    /// forgotten.
+    /// Records the versions that a node reports having. Lower versions than before are accepted
+    /// too, because the node may have lost state.
     pub(crate) fn has(&mut self, node: &NodeId, generation: u64, bulletin: u64) {
         let Some(line) = self.lines.get_mut(node) else {
             return;
@@ -159,7 +158,7 @@ impl Told {
         }
     }
 
-    /// A new connection to it: what was under way may be lost.
+    /// Schedules a resend after a new connection to `node`, because messages in flight may be lost.
     pub(crate) fn linked(&mut self, node: &NodeId) {
         if let Some(line) = self.lines.get_mut(node) {
             line.say_all();
@@ -168,8 +167,8 @@ impl Told {
         }
     }
 
-    /// Whoever has not heard is told again. Returns who is silent from now on;
-    /// `is_linked` says to whom there is a connection.
+    /// Schedules the retries that are due, and returns the nodes that have just become silent.
+    /// `is_linked` returns true for connected nodes.
     pub(crate) fn wake(&mut self, now: Millis, is_linked: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut silent = Vec::new();
         while let Some((_, node)) = self.next_timer(now) {
@@ -191,20 +190,20 @@ impl Told {
         silent
     }
 
-    /// The next one that is due, taken out.
+    /// Removes and returns the next expired timer.
     fn next_timer(&mut self, now: Millis) -> Option<(Millis, NodeId)> {
         let is_due = self.timers.first().is_some_and(|(at, _)| *at <= now);
         is_due.then(|| self.timers.pop_first())?
     }
 
-    /// When something comes due.
+    /// Returns the time of the next retry or deferred bulletin.
     pub(crate) fn due(&self) -> Option<Millis> {
         let rest = Some(self.rests_until).filter(|_| !self.patient.is_empty());
         let again = self.timers.first().map(|(at, _)| *at);
         rest.into_iter().chain(again).min()
     }
 
-    /// Who is to be told what now; taken as said.
+    /// Returns the updates to send now, and marks them as sent.
     pub(crate) fn take(&mut self, now: Millis) -> Vec<Lack> {
         let mut lacks = Vec::new();
         let is_resting = now < self.rests_until;
@@ -235,7 +234,8 @@ impl Told {
             line.pause_ms = (line.pause_ms * 2).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
             let mut again_at = now.plus(line.pause_ms);
             if now < missed_at {
-                // Many changes in a row make for a long pause.
+                // Many consecutive changes lengthen the backoff, so wake up in time for the
+                // deadline.
                 again_at = again_at.min(missed_at);
             }
             if let Some(before) = line.again_at.replace(again_at) {
@@ -254,7 +254,7 @@ impl Told {
     }
 }
 
-/// How long a node may take to be connected where so many are told at once.
+/// Returns the connection timeout in ms when `nodes` nodes are contacted at once.
 fn patience_ms(nodes: usize) -> u64 {
     let dials_ms = nodes as u64 / DIALS_PER_S * 1_000;
     (UNREACHED_MS + dials_ms).min(SILENT_MS)
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lacks_something_is_told_until_it_has_it() {
+    fn updates_are_resent_until_acknowledged() {
         let mut told = Told::default();
         told.add(&"a".into(), 5);
         told.add(&"b".into(), 5);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_nothing_is_silent_until_it_does() {
+    fn an_unresponsive_node_is_silent_until_it_responds() {
         let (mut told, node) = (Told::default(), NodeId::from("a"));
         told.add(&node, 5);
         let mut now = Millis(1000);
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_even_connected_is_silent_sooner() {
+    fn an_unconnected_node_becomes_silent_sooner() {
         let (mut told, node) = (Told::default(), NodeId::from("a"));
         told.add(&node, 5);
         let begun = Millis(1000);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn where_thousands_are_dialled_each_has_more_time() {
+    fn the_connection_timeout_grows_with_the_number_of_nodes() {
         let (mut told, begun) = (Told::default(), Millis(1000));
         for number in 0..2_000 {
             told.add(&NodeId(format!("n{number}")), 5);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_changes_in_a_row_thousands_hear_together() {
+    fn consecutive_changes_are_batched_into_one_bulletin() {
         let (mut told, now) = (Told::default(), Millis(1000));
         let nodes: Vec<NodeId> = (0..1000).map(|of| format!("n{of}").into()).collect();
         for node in &nodes {

@@ -1,16 +1,15 @@
-//! What a task is told of itself: `{{.Task.Slot}}` and the like in a service's
-//! hostname, environment and mounts, and in secrets and configs that are
-//! templates, as Go's read them.
+//! Expands Go templates such as `{{.Task.Slot}}` in a service's hostname, environment and mounts,
+//! and in templated secrets and configs.
 //!
-//! A leaf: requests check templates, the node that runs the task fills them
-//! in. The language is [`crate::golang`]'s; here is what it is told.
+//! Request validation checks templates, and the task's node expands them. [`crate::golang`]
+//! implements the language. This module supplies the data and functions.
 
 use crate::golang::{Context, Missing, Template, takes};
 use crate::json::Value;
 use crate::model::*;
 use std::collections::BTreeMap;
 
-/// What a template may name.
+/// The data available to a template.
 #[derive(Clone, Debug, Default)]
 pub struct Subject {
     pub service: ServiceId,
@@ -21,17 +20,17 @@ pub struct Subject {
     pub platform: Platform,
     pub task: TaskId,
     pub task_name: String,
-    /// 0: of a global service, whose slot is its node.
+    /// 0 for a global service, whose slot is its node.
     pub slot: u64,
 }
 
-/// What there is, for who named something else.
+/// The available fields, listed in the error for an unknown one.
 const FIELDS: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Node.Hostname, \
     .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot";
 
-/// What swarmkit has in every template.
+/// The functions that swarmkit offers in every template.
 const FUNCTIONS: &[&str] = &["join"];
-/// And in secrets and configs that are templates.
+/// The functions available in templated secrets and configs.
 const OF_FILES: &[&str] = &["join", "env", "secret", "config"];
 
 /// What the templates of one spec, or one file, may compute together, in bytes.
@@ -39,15 +38,16 @@ const WORK_BYTES_MAX: usize = 8 << 20;
 /// By how much templates may enlarge a spec beyond its labels, in bytes. A node
 /// keeps the result for each task.
 const GROWTH_BYTES_MAX: usize = 64 << 10;
-/// One template of a spec, in bytes: the kernel's limit for a variable.
+/// Maximum size of one template in a spec, in bytes: the kernel's limit for an environment
+/// variable.
 const SOURCE_BYTES_MAX: usize = 128 << 10;
 
 /// Checks that the templates of a spec can be expanded.
 ///
 /// # Errors
-/// Where and why not, in swarmkit's words.
+/// Returns the failing field and the cause, in swarmkit's wording.
 pub(crate) fn check(spec: &ServiceSpec) -> Result<(), String> {
-    // As long as those of tasks: a template may take a part of one.
+    // Use ids of the real length, because a template may slice them.
     let id = "0".repeat(ID_LEN);
     let subject = Subject {
         service: id.as_str().into(),
@@ -73,17 +73,17 @@ pub(crate) fn is_same(one: &ServiceSpec, other: &ServiceSpec) -> bool {
         && (&a.env, &a.mounts, &a.hostname) == (&b.env, &b.mounts, &b.hostname)
 }
 
-/// What a secret or config that is a template may name besides.
+/// The additional data available to a templated secret or config.
 #[derive(Clone, Debug, Default)]
 pub struct Given {
-    /// `NAME=value`, of the task.
+    /// The task's environment, as `NAME=value`.
     pub env: Vec<String>,
-    /// The task's files, by kind and target; what is no text is left out.
+    /// The task's files by kind and target. Files that are not text are omitted.
     pub files: BTreeMap<(FileKind, String), String>,
 }
 
 impl Given {
-    /// `None`: there is no such function.
+    /// Evaluates `env`, `secret` or `config`. Returns `None` for any other function.
     fn call(&self, function: &str, argument: &str) -> Option<Result<String, String>> {
         let kind = match function {
             "env" => {
@@ -103,18 +103,19 @@ impl Given {
 }
 
 impl Subject {
-    /// Fills in the content of a secret or config that is a template.
+    /// Expands the content of a templated secret or config.
     ///
     /// # Errors
-    /// Why not, in swarmkit's words.
+    /// Returns the cause, in swarmkit's wording.
     pub fn fill_file(&self, text: &str, given: &Given) -> Result<String, String> {
         Expander::new(self, Some(given)).expand(text)
     }
 
-    /// Fills in every template of a spec.
+    /// Expands every template of a spec in place.
     ///
     /// # Errors
-    /// Where and why not, in swarmkit's words; the spec is half done then.
+    /// Returns the failing field and the cause, in swarmkit's wording. The spec is then partly
+    /// expanded.
     pub fn fill(&self, spec: &mut ContainerSpec) -> Result<(), String> {
         let within =
             |place: &'static str| move |e: String| format!("expanding {place} failed: {e}");
@@ -129,7 +130,7 @@ impl Subject {
         expander.fill_text(hostname).map_err(within("hostname"))
     }
 
-    /// By swarmkit's names.
+    /// Builds the template data, with swarmkit's field names.
     fn data(&self, labels: &Value) -> Value {
         let slot = match self.slot {
             0 => self.node.to_string(),
@@ -185,7 +186,7 @@ impl<'a> Expander<'a> {
         }
     }
 
-    /// A variable's name is never a template.
+    /// Expands the value of an environment variable. Its name is never a template.
     fn fill_value(&mut self, variable: &mut String) -> Result<(), String> {
         if let Some((name, value)) = variable.split_once('=').filter(|of| of.1.contains("{{")) {
             let mut value = value.to_owned();
@@ -244,7 +245,7 @@ impl<'a> Expander<'a> {
     }
 }
 
-/// What the language does not know of a task.
+/// Supplies the task-specific lookups and functions to the template engine.
 struct Told<'a> {
     labels: Value,
     given: Option<&'a Given>,
@@ -253,7 +254,7 @@ struct Told<'a> {
 impl Context for Told<'_> {
     fn absent(&self, missing: &Missing<'_>) -> Result<Value, String> {
         let path = &missing.path;
-        // A label may have dots, and what stands before one may be another.
+        // A label name may contain dots, and the part before a dot may be another label.
         if let Some(label) = path.strip_prefix(".Service.Labels.") {
             return Ok(self.labels.get(label).cloned().unwrap_or_default());
         }
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_costs_too_much_is_refused_by_the_name_of_its_limit() {
+    fn an_expensive_template_is_rejected_with_the_name_of_the_limit() {
         let doubling =
             r#"{{$a := "0123456789"}}"#.to_owned() + &r#"{{$a = printf "%s%s" $a $a}}"#.repeat(40);
         let looping = "{{range 1000}}".repeat(4) + &"{{end}}".repeat(4);
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_has_its_value() {
+    fn expands_every_field() {
         for (template, value) in [
             ("plain }} text", "plain }} text"),
             ("{{.Service.ID}}/{{ .Service.Name }}", "s1/web"),
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_read_by_their_whole_name() {
+    fn dotted_labels_are_looked_up_by_their_full_name() {
         let labels = [("com", "a"), ("com.example", "b")];
         let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let subject = Subject {
@@ -422,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_names_variables_and_other_files() {
+    fn a_file_template_can_read_variables_and_other_files() {
         let key = |kind, target: &str| (kind, target.to_owned());
         let given = Given {
             env: vec!["A=1=2".into(), "B".into()],
@@ -447,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn hostname_environment_and_mounts_are_filled_in_and_nothing_else() {
+    fn only_hostname_environment_and_mounts_are_expanded() {
         let mut spec = ContainerSpec {
             hostname: "{{.Service.Name}}-{{.Task.Slot}}".into(),
             env: vec!["{{A}}={{.Node.Hostname}}".into(), "{{B}}".into()],

@@ -1,12 +1,12 @@
-//! Which nodes have changed, so that nobody looks at thousands for the one.
+//! Tracks which nodes have changed, so that callers need not scan all of them.
 
 use crate::model::NodeId;
 use std::collections::BTreeSet;
 
-/// Of which nodes something may be other than it was.
+/// A set of nodes that may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Touched {
-    /// Of any.
+    /// Every node may have changed.
     pub(crate) all: bool,
     pub(crate) nodes: BTreeSet<NodeId>,
 }
@@ -16,7 +16,7 @@ impl Touched {
         let nodes = BTreeSet::new();
         Self { all: true, nodes }
     }
-    /// Those, where `everybody` is all there are.
+    /// Iterates over the changed nodes. `everybody` must list all nodes.
     pub(crate) fn among<'a>(
         &'a self,
         everybody: impl Iterator<Item = &'a NodeId> + 'a,

@@ -1,10 +1,10 @@
-//! Sizes, durations and shares of a CPU, as Docker's users write them; and the order
-//! of names with numbers in them.
+//! Parses and formats sizes, durations and CPU shares in Docker's syntax, and sorts names that
+//! contain numbers.
 
 /// Nanoseconds in a second.
 const SECOND: i64 = 1_000_000_000;
 
-/// A size given with binary units: `512`, `64m`, `1.5GiB`.
+/// Parses a size with binary units into bytes: `512`, `64m`, `1.5GiB`.
 pub fn ram_in_bytes(text: &str) -> Result<i64, String> {
     let invalid = || format!("invalid size: '{text}'");
     let split = text
@@ -39,7 +39,7 @@ pub fn ram_in_bytes(text: &str) -> Result<i64, String> {
     Ok((size * 1024_f64.powi(power)) as i64)
 }
 
-/// Shares of a CPU in billionths: `0.5`, `1/4`.
+/// Parses a CPU share into billionths of a core: `0.5`, `1/4`.
 pub fn nano_cpus(text: &str) -> Result<i64, String> {
     let invalid = || format!("failed to parse {text} as a rational number");
     if let Some((a, b)) = text.split_once('/') {
@@ -81,7 +81,7 @@ pub fn nano_cpus(text: &str) -> Result<i64, String> {
         .ok_or_else(invalid)
 }
 
-/// A duration in nanoseconds: `300ms`, `-1.5h`, `2h45m`, `0`.
+/// Parses a Go duration into nanoseconds: `300ms`, `-1.5h`, `2h45m`, `0`.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {text:?}");
     let (sign, mut rest) = match text.as_bytes().first() {
@@ -125,7 +125,7 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     Ok((sign * total).round() as i64)
 }
 
-/// A duration as Go prints it: `1m30s`, `1.5s`, `0s`.
+/// Formats a duration as Go does: `1m30s`, `1.5s`, `0s`.
 pub fn duration(nanoseconds: i64) -> String {
     if nanoseconds == 0 {
         return "0s".to_owned();
@@ -157,7 +157,7 @@ pub fn duration(nanoseconds: i64) -> String {
     format!("{sign}{text}")
 }
 
-/// A number with so many significant digits and no trailing zeros: C's `%g`.
+/// Formats a number with `digits` significant digits and no trailing zeros, like C's `%g`.
 pub fn significant(value: f64, digits: usize) -> String {
     if value == 0.0 || !value.is_finite() {
         return "0".to_owned();
@@ -191,7 +191,7 @@ pub fn significant(value: f64, digits: usize) -> String {
     }
 }
 
-/// Sorts numbers in text by value.
+/// Returns a sort key that orders the numbers in `text` by value.
 #[must_use]
 pub fn natural_key(text: &str) -> Vec<(u64, String)> {
     let mut key: Vec<(u64, String)> = Vec::new();
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read() {
+    fn parses_sizes() {
         assert_eq!(ram_in_bytes("32"), Ok(32));
         assert_eq!(ram_in_bytes("32b"), Ok(32));
         assert_eq!(ram_in_bytes("32kB"), Ok(32 << 10));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn cpus_are_read_exactly() {
+    fn parses_cpu_shares_exactly() {
         assert_eq!(nano_cpus("0.5"), Ok(500_000_000));
         assert_eq!(nano_cpus("1/4"), Ok(250_000_000));
         assert_eq!(nano_cpus("2"), Ok(2_000_000_000));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_go_both_ways() {
+    fn parses_and_formats_durations() {
         assert_eq!(parse_duration("1m30s"), Ok(90 * SECOND));
         assert_eq!(parse_duration("1.5s"), Ok(1_500_000_000));
         assert_eq!(

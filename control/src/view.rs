@@ -1,6 +1,4 @@
-//! What a reader may see: the tables and what was observed, joined.
-//!
-//! It decides nothing and changes nothing.
+//! A read-only view that joins the cluster state with observed state.
 
 mod tasks;
 
@@ -18,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Tasks of a service, counted: `ServiceStatus`.
+/// A service's task counts: Docker's `ServiceStatus`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceCounts {
     pub running: u64,
     pub desired: u64,
-    /// Of a job's present run.
+    /// Completed tasks of a job's current run.
     pub completed: u64,
 }
 
@@ -36,7 +34,7 @@ pub struct NodeStatus {
     pub addr: String,
 }
 
-/// A manager's part in the agreement: `ManagerStatus`.
+/// A manager's Raft status: Docker's `ManagerStatus`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagerStatus {
     pub is_leader: bool,
@@ -53,7 +51,7 @@ pub enum Reachability {
 }
 
 impl Reachability {
-    /// The API's word.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -63,63 +61,62 @@ impl Reachability {
     }
 }
 
-/// Who can say who is where on every network of the cluster, also on those that
-/// this node has no part in.
+/// Provides the routes of all cluster networks, including those that this node is not attached to.
 pub(crate) trait Everywhere {
     fn routes(&self) -> Routes;
 }
 
-/// Everything to be read at one moment.
+/// A consistent read-only view of this node's knowledge of the cluster.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     pub(crate) state: &'a State,
     pub(crate) seen: &'a BTreeMap<AssignmentId, Seen>,
-    /// What of a service has no node, and why; empty where nobody plans.
+    /// Unscheduled tasks by service. Empty unless this node is the leader.
     pub(crate) pending: &'a BTreeMap<ServiceId, Unplaced>,
     pub(crate) reach: &'a Reach,
     pub(crate) everywhere: &'a dyn Everywhere,
     pub(crate) gossip: Option<&'a Gossip>,
     pub(crate) node: Option<&'a NodeId>,
-    /// What this node was last told of the cluster.
+    /// The last bulletin that this node received.
     pub(crate) bulletin: Option<&'a Bulletin>,
     pub(crate) leader_wait_ms: u64,
     /// Decoded from that bulletin.
     pub(crate) access: WorkerAccess,
-    /// The version that it would have to read to have a part in the agreement.
+    /// The log format version that this node would need to be a Raft member, if it is too old.
     pub(crate) behind: Option<u16>,
-    /// What is wrong with its log, until others have told it again.
+    /// Describes the corruption of its log, until other managers have resent the state.
     pub(crate) damage: Option<&'a str>,
-    /// By raft id, who votes; `None`: this node has no part in the agreement.
+    /// The Raft ids of the voters. `None` if this node is not a Raft member.
     pub(crate) voters: Option<&'a [u64]>,
     pub(crate) is_leader: bool,
-    /// Who leads, as far as is known here.
+    /// The leader, as far as this node knows.
     pub(crate) leader: Option<&'a NodeId>,
 }
 
 impl<'a> View<'a> {
-    /// This node's id in its cluster; `None` outside of one.
+    /// Returns this node's id, or `None` if it is not in a cluster.
     pub fn node_id(&self) -> Option<&'a NodeId> {
         self.node
     }
-    /// `None`: this node is in no cluster, or a worker, which has no tables.
+    /// Returns the cluster object. `None` outside a cluster and on workers, which have no cluster
+    /// state.
     pub fn cluster(&self) -> Option<&'a Cluster> {
         self.state.cluster()
     }
-    /// Its id, on workers too.
+    /// Returns the cluster id. Also works on workers.
     pub fn cluster_id(&self) -> Option<&'a ClusterId> {
         let told = self.bulletin.map(|bulletin| &bulletin.cluster);
         self.cluster().map(|cluster| &cluster.id).or(told)
     }
-    /// The cluster, for what only a manager may answer.
+    /// Returns the cluster object for an operation that requires a manager.
     ///
     /// # Errors
-    /// 503 in Docker's words when this node manages none.
+    /// Docker's 503 error if this node is not a manager.
     pub fn managed(&self) -> Result<&'a Cluster, Refusal> {
         let cluster = self.cluster().filter(|_| self.voters.is_some());
         cluster.ok_or_else(|| Refusal::unavailable(NOT_A_MANAGER))
     }
-    /// A secret or config, for a node that is to run a task with it, or what the
-    /// task's image is pulled with; for no other.
+    /// Returns a secret, config or registry login, but only if a live task on `node` uses it.
     pub fn file_for(&self, node: &NodeId, file: &FileId) -> Option<&'a StoredFile> {
         let state = self.state;
         let mut live = state.assignments_on(node).filter(|of| of.is_live());
@@ -135,24 +132,23 @@ impl<'a> View<'a> {
         };
         live.any(names_it).then(|| state.file(file))?
     }
-    /// Whether a node is to run a task with an image of that name, as its
-    /// service says it.
+    /// Returns true if a live task on `node` uses the image `name`, spelled as in its service spec.
     pub fn runs_image(&self, node: &NodeId, name: &str) -> bool {
         self.images_on(node).any(|image| image == name)
     }
-    /// The image of each task that is wanted on a node, as its service names it.
+    /// Returns the image of each live task on `node`, spelled as in its service spec.
     pub fn images_on(&self, node: &NodeId) -> impl Iterator<Item = &'a str> {
         let state = self.state;
         let live = state.assignments_on(node).filter(|of| of.is_live());
         let revisions = live.filter_map(|of| state.revision(&of.service, of.revision));
         revisions.map(|revision| revision.task.container_spec.image.as_str())
     }
-    /// Whether the operator lets a node have images that no task there runs.
+    /// Returns true if the node's labels let it fetch images that none of its tasks use.
     pub fn may_prefetch(&self, node: &NodeId) -> bool {
         let node = self.state.node(node);
         node.is_some_and(|node| is_prefetched(&node.spec.labels))
     }
-    /// Whether a service runs the image with that digest, or would go back to it.
+    /// Returns true if any service's current or previous spec uses the image with this digest.
     pub fn misses_image(&self, digest: &str) -> bool {
         let specs = self.state.services().flat_map(|service| {
             let before = service.previous_spec.iter();
@@ -161,11 +157,11 @@ impl<'a> View<'a> {
         let mut images = specs.map(|spec| &spec.task_template.container_spec.image);
         images.any(|image| image.ends_with(digest))
     }
-    /// Nodes that tasks with this placement may go to: what they say of
-    /// themselves, and where they are; `None` for those that are not there.
+    /// Returns the description and contact of each node that is eligible for `placement`. The
+    /// contact is `None` for nodes that are not up.
     ///
     /// # Errors
-    /// When a constraint does not parse.
+    /// A constraint does not parse.
     pub fn nodes_for(
         &self,
         placement: &Placement,
@@ -201,26 +197,26 @@ impl<'a> View<'a> {
             false => NodeRole::Worker,
         }
     }
-    /// This node is in a cluster, whatever its role.
+    /// Returns true if this node is in a cluster, in any role.
     pub fn is_member(&self) -> bool {
         self.node.is_some()
     }
-    /// This node has a part in the agreement, and tables.
+    /// Returns true if this node is a Raft member and has the cluster state.
     pub fn is_manager(&self) -> bool {
         self.voters.is_some() && self.cluster().is_some()
     }
-    /// The tables; to be looked up with `find_service` and the like. Empty on
-    /// workers; on managers that do not lead they may lag behind.
+    /// Returns the cluster state, for lookups such as `find_service`. It is empty on workers and
+    /// may lag on followers.
     pub fn state(&self) -> &'a State {
         self.state
     }
-    /// This node is the leader: with one manager, whenever it manages.
+    /// Returns true if this node is the leader. A sole manager always is.
     pub fn is_leader(&self) -> bool {
         self.is_leader
     }
-    /// Who leads, as far as is known here, on managers and workers: whom to
-    /// pass on what this node cannot answer. It may have lost its lead; then
-    /// it refuses with `NotLeader`, and its own view says whom it knows.
+    /// Returns the last known leader, to which managers and workers forward requests. If that node
+    /// is no longer the leader, it responds with `NotLeader`, and its own view names the leader
+    /// that it knows.
     pub fn leader(&self) -> Option<Contact> {
         self.contact(self.leader?)
     }
@@ -229,7 +225,7 @@ impl<'a> View<'a> {
     pub fn leader_wait_ms(&self) -> u64 {
         self.leader_wait_ms
     }
-    /// Managers, for when no leader is known: the ones in reach first.
+    /// Returns the managers, reachable ones first, for use when no leader is known.
     pub fn managers(&self) -> Vec<Contact> {
         let of_tables = self.state.nodes().filter(|node| node.raft_id.is_some());
         let of_tables = of_tables.filter_map(|node| self.contact(&node.id));
@@ -240,12 +236,12 @@ impl<'a> View<'a> {
             all.into_iter().partition(|of| self.reach.is_up(&of.node));
         near.into_iter().chain(far).collect()
     }
-    /// Whether a node is in reach, as far as is known here.
+    /// Returns true if this node considers `node` reachable.
     pub fn is_up(&self, node: &NodeId) -> bool {
         self.reach.is_up(node)
     }
-    /// Where a node is: where its packets came from last, else what is told of
-    /// it.
+    /// Returns a node's address: the last observed one, else the one in the cluster state or the
+    /// bulletin.
     pub fn contact(&self, node: &NodeId) -> Option<Contact> {
         let in_tables = || self.state.node(node)?.addr.parse().ok();
         let told = || {
@@ -258,7 +254,7 @@ impl<'a> View<'a> {
         Some(Contact { node, addr })
     }
 
-    /// Networks of swarm scope, on workers too.
+    /// Returns the swarm-scoped networks. Also works on workers.
     pub fn networks(&self) -> Vec<&'a Network> {
         match self.cluster() {
             Some(_) => self.state.networks().collect(),
@@ -267,33 +263,33 @@ impl<'a> View<'a> {
                 .map_or_else(Vec::new, |told| told.networks.iter().collect()),
         }
     }
-    /// This node's own containers on networks of the cluster, as it was told.
+    /// Returns this node's standalone container attachments, from the last bulletin.
     pub fn attachments(&self) -> Vec<&'a Attachment> {
         let told = self.bulletin.into_iter();
         let told = told.flat_map(|told| told.attachments.iter());
         told.filter(|of| Some(&of.node) == self.node).collect()
     }
-    /// The UDP port at which tunnels between nodes end, on workers too; `None`
-    /// where it is not known yet, or there is no cluster.
+    /// Returns the UDP port of the tunnels between nodes. Also works on workers. `None` if it is
+    /// not known yet or there is no cluster.
     pub fn data_path_port(&self) -> Option<u16> {
         let of_tables = self.cluster().map(|cluster| cluster.data_path_port);
         let told = || self.bulletin.map(|told| told.data_path_port);
         let port = u16::try_from(of_tables.or_else(told)?).ok()?;
         (port != 0).then_some(port)
     }
-    /// One of them.
+    /// Returns one swarm-scoped network.
     pub fn network(&self, id: &NetworkId) -> Option<&'a Network> {
         self.networks()
             .into_iter()
             .find(|network| network.id == *id)
     }
 
-    /// Who is where on the cluster's networks, on workers too. Made anew at
-    /// each call, of what every node says.
+    /// Returns the routes of all cluster networks. Also works on workers. Each call rebuilds them
+    /// from every node's record.
     pub fn routes(&self) -> Routes {
         self.everywhere.routes()
     }
-    /// A service's virtual address on a network, on workers too.
+    /// Returns a service's VIP on a network. Also works on workers.
     pub fn virtual_ip(&self, service: &ServiceId, network: &NetworkId) -> Option<IpAddr> {
         let mut directory = self.bulletin?.directory.iter();
         let entry = directory.find(|entry| entry.service == *service)?;
@@ -301,9 +297,9 @@ impl<'a> View<'a> {
         all.find(|of| of.network == *network).map(|of| of.ip)
     }
 
-    /// What every node says of itself, this one included, and whether it is
-    /// there: known on every node, with or without a leader. The records are not
-    /// read: all at once they would take ten times their memory.
+    /// Returns every node's gossip record and whether the node is up, including this node. Works on
+    /// any node, with or without a leader. The records stay encoded, because decoding all of them
+    /// would take ten times the memory.
     pub fn said(&self) -> impl Iterator<Item = (&'a NodeId, bool, &'a Record)> + use<'a> {
         let own = self.node;
         self.gossip.into_iter().flat_map(move |gossip| {
@@ -313,23 +309,23 @@ impl<'a> View<'a> {
         })
     }
 
-    /// The same of one node.
+    /// Returns one node's gossip record.
     pub fn said_by(&self, node: &NodeId) -> Option<&'a Record> {
         self.gossip?.record(node)
     }
 
-    /// Where others see this node that is not where it says to be.
+    /// Returns the addresses at which peers see this node that differ from its advertised one.
     pub fn elsewhere(&self) -> BTreeSet<Translated> {
         self.gossip.map(Gossip::elsewhere).unwrap_or_default()
     }
 
-    /// Why this manager has no part in the agreement; `None`: it may have one.
+    /// Returns why this manager cannot be a Raft member, or `None` if it can.
     pub fn trouble(&self) -> Option<String> {
         let damage = self.damage.map(str::to_owned);
         self.behind.map(upgrade).or(damage)
     }
 
-    /// How a node is seen from here.
+    /// Returns a node's status as seen from this node.
     pub fn node_status(&self, node: &Node) -> NodeStatus {
         let addr = self.reach.addr(&node.id);
         let state = self.reach.state(&node.id);
@@ -345,13 +341,13 @@ impl<'a> View<'a> {
             ),
         }
     }
-    /// A manager that is there says that it cannot read what it would have to.
+    /// Returns the log format version that a reachable manager reports being unable to read, or 0.
     fn lacks(&self, node: &NodeId) -> u16 {
         let gossip = self.gossip.filter(|_| self.reach.is_up(node));
         gossip.map_or(0, |gossip| gossip.lacks(node))
     }
-    /// `None`: it has no part in the agreement, or not yet: who was promoted is
-    /// a worker to itself until it was told, and may leave like one.
+    /// Returns a node's Raft status, or `None` if it is not a voter yet. A promoted node considers
+    /// itself a worker until it is notified, and may leave like one.
     pub fn manager_status(&self, node: &Node) -> Option<ManagerStatus> {
         let raft_id = node.raft_id?;
         let votes = self.voters.is_some_and(|ids| ids.contains(&raft_id));

@@ -1,16 +1,15 @@
-//! What nodes say to each other: kinds, versions, size limits.
+//! The node-to-node protocol: stream kinds, messages, versions and size limits. It is independent
+//! of the transport.
 //!
-//! A stream begins with a [`Hello`]; frames are length-prefixed postcard of
-//! [`Message`]. Versions are mixed while a fleet rolls: two nodes speak the
-//! newest that both know, which the handshake settles (ALPN `skep/N`). A
-//! variant is only ever added at the end, exists [`Message::since`] a version
-//! and is kept from who speaks an older one, who would pass it over. Fields
-//! come at the very end of a message only, where the older passes them over,
-//! too; anything else is another variant.
+//! A stream begins with a [`Hello`]. Each frame is a length-prefixed [`Message`] in postcard.
 //!
-//! **Invariant:** whoever sends is proven by the other end's certificate (see
-//! [`Peer`]), never by what a message says. This module does not know how
-//! bytes travel.
+//! Versions are mixed during a rolling upgrade, so the handshake selects the newest that both nodes
+//! support (ALPN `skep/N`). Add variants only at the end, with their version in [`Message::since`].
+//! They are not sent to older peers, which would skip them. Add fields only at the very end of a
+//! message, where older peers ignore them. Any other change needs a new variant.
+//!
+//! Invariant: the sender is authenticated by its certificate (see [`Peer`]), never by the content
+//! of a message.
 
 use crate::model::*;
 use serde::{Deserialize, Serialize};
@@ -18,45 +17,44 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The newest version that this build speaks. A stream names that of its
-/// connection; a larger one is refused with both numbers in the error.
+/// The newest protocol version of this build. A stream states its connection's version. A higher
+/// one is rejected with both numbers in the error.
 pub const VERSION: u16 = if cfg!(feature = "next") { 2 } else { 1 };
 
-/// The oldest that it still speaks.
+/// The oldest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 1;
 
-/// Largest payload of a datagram, in bytes: QUIC's and UDP's headers make
-/// 1200 of it, which fits through every path.
+/// Maximum datagram payload in bytes. With QUIC and UDP headers it comes to 1200, which fits every
+/// path.
 pub const DATAGRAM_MAX: usize = 1150;
 
-/// Largest frame, in bytes. A snapshot of a hundred thousand assignments is
-/// some twenty megabytes.
+/// Maximum frame size in bytes. A snapshot of 100,000 assignments is about 20 MB.
 pub const FRAME_MAX: usize = 64 << 20;
 
-/// A node and where to look for it first. The address is a hint: identity is
-/// the key, and a node that is found elsewhere is the same node.
+/// A node and the address to try first. The address is only a hint, because a node is identified by
+/// its key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Contact {
     pub node: NodeId,
     pub addr: SocketAddr,
 }
 
-/// Who is at the other end of a connection, as its certificate says.
+/// The other end of a connection, as identified by its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub node: NodeId,
     pub role: NodeRole,
-    /// Where its packets come from now.
+    /// The current source address of its packets.
     pub addr: SocketAddr,
 }
 
-/// What comes from another node, as the transport hands it to the engine.
+/// An event that the transport delivers to the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// A connection to a node is up, whoever began it, or is up anew. What was
-    /// sent to it before may be lost.
+    /// A connection to a node was established or re-established, by either side. Messages sent
+    /// earlier may have been lost.
     Connected(Peer),
-    /// The last connection to it is gone.
+    /// The last connection to the node closed.
     Disconnected(NodeId),
     Received {
         from: Peer,
@@ -67,46 +65,45 @@ pub enum Heard {
         from: Peer,
         bytes: Vec<u8>,
     },
-    /// Another board with the key of a node that is connected was refused:
-    /// where it is, and the one that was refused.
+    /// A second host with the key of a connected node was rejected. `addrs` holds the connected
+    /// host's address, then the rejected one's.
     Copied {
         node: NodeId,
         addrs: [SocketAddr; 2],
     },
-    /// This board was refused as such another one by `by`, who has the first
-    /// at `first`.
+    /// `by` rejected this host as a duplicate of the host at `first`.
     TakenForCopy {
         by: Peer,
         first: SocketAddr,
     },
 }
 
-/// What a stream is for; its first frame.
+/// The purpose of a stream, stated in its first frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// One way: messages of one [`Lane`], as many as there are.
+    /// Unidirectional: any number of messages of one [`Lane`].
     Messages(Lane),
-    /// Both ways: HTTP/1.1 to the other node's own API.
+    /// Bidirectional: HTTP/1.1 to the peer's API.
     Api,
-    /// Both ways: a node without a certificate asks for one. The only kind
-    /// that is open to a peer that has proven nothing.
+    /// Bidirectional: a node without a certificate requests one. The only kind that an
+    /// unauthenticated peer may open.
     Join,
-    /// Both ways: the id of a secret or config that a task of the asker's is to
-    /// have, then its content.
+    /// Bidirectional: the id of a secret or config that one of the requester's tasks needs,
+    /// followed by its content in response.
     File,
-    /// Both ways, and nothing is said: the other end is asked to begin a
-    /// connection for [`frames`](crate::frames), for this one cannot.
+    /// Bidirectional, without payload: requests that the peer open a connection for
+    /// [`frames`](crate::frames), because this node cannot.
     Frames,
-    /// Both ways: a question about an image, then its answer. Gives way to all else.
+    /// Bidirectional: an image request and its response. Has the lowest priority.
     Image,
-    /// Both ways: messages of a lane that [has answers](Lane::has_answers). The other
-    /// end agrees with the same [`Hello`], and says on its half what it has to say on
-    /// that lane. Who does not know this kind is sent [`Lane::one_way`] instead.
+    /// Bidirectional: messages of a lane that [has responses](Lane::has_answers). The peer accepts
+    /// with the same [`Hello`] and sends its own messages of that lane on its half. Peers that do
+    /// not know this kind get [`Lane::one_way`] instead.
     Exchange(Lane),
 }
 
 impl Kind {
-    /// Whether a node of that role may open it. `None`: it has proven nothing.
+    /// Returns true if a peer with this role may open the stream. `None` means unauthenticated.
     pub fn may_open(self, role: Option<NodeRole>) -> bool {
         match self {
             Self::Join => true,
@@ -126,33 +123,32 @@ pub struct Hello {
     pub kind: Kind,
 }
 
-/// Streams beside each other, so that a snapshot holds up no probe. What is
-/// sent on one lane to one peer arrives in order, or not at all when the
-/// connection ends.
+/// A class of messages with its own stream, so that a snapshot does not delay a probe. Messages on
+/// one lane to one peer arrive in order, or are lost when the connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lane {
-    /// Between managers. When its queue is full the newest is dropped: the
-    /// library sends again.
+    /// Raft messages between managers. If the queue is full, the newest is dropped and `raft`
+    /// retransmits it.
     Consensus,
-    /// News of records. When full, the newest is dropped: anti-entropy
-    /// repairs it.
+    /// Gossip record updates. If the queue is full, the newest is dropped and anti-entropy repairs
+    /// the loss.
     Gossip,
-    /// Assignments and reports. When full, the connection is closed: the
-    /// sender begins anew from the whole.
+    /// Assignments and reports. If the queue is full, the connection is closed and the sender
+    /// restarts with a full sync.
     Control,
-    /// Anti-entropy: digests, and the records that they show to be missing, of which
-    /// no news waits for megabytes. When full, the newest is dropped: the next
-    /// comparison finds it.
+    /// Anti-entropy digests and the missing records. Separate from `Gossip`, so that updates do not
+    /// queue behind megabytes. If the queue is full, the newest is dropped and the next comparison
+    /// finds the gap.
     Sync,
 }
 
 impl Lane {
-    /// Whether what is said on it is answered on it: its stream goes both ways.
+    /// Returns true if responses travel on the same lane, which makes its stream bidirectional.
     pub fn has_answers(self) -> bool {
         matches!(self, Self::Control | Self::Sync)
     }
 
-    /// What its messages go on where they go one way; every version knows it.
+    /// Returns the unidirectional stream kind for this lane, which every version supports.
     pub fn one_way(self) -> Kind {
         Kind::Messages(match self {
             Self::Sync => Self::Gossip,
@@ -160,43 +156,44 @@ impl Lane {
         })
     }
 
-    /// Whether a message may come on it. Versions differ in what of gossip is sync.
+    /// Returns true if `message` is allowed on this lane. `Gossip` and `Sync` are interchangeable,
+    /// because versions classify them differently.
     pub fn carries(self, message: &Message) -> bool {
         message.lane().one_way() == self.one_way()
     }
 }
 
-/// Everything between engines, datagrams apart.
+/// Every message between engines, except datagrams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// The consensus library's own bytes.
+    /// An opaque message of the `consensus` module.
     Consensus(#[serde(with = "crate::bytes")] Vec<u8>),
-    /// The gossip organ's own bytes.
+    /// An opaque message of the `gossip` module.
     Gossip(#[serde(with = "crate::bytes")] Vec<u8>),
     Assign(Box<Assign>),
     Bulletin(Box<Bulletin>),
     Report(Box<Report>),
     Reported(Reported),
-    /// Node → leader: the sender leaves the cluster, or its agent ends for
-    /// good. Nothing of it is to be waited for.
+    /// Node → leader: the sender is leaving the cluster, or its agent is stopping permanently. The
+    /// leader should not wait for it.
     Leaving,
-    /// Something that no older version can read.
+    /// Test-only message that older versions cannot read.
     #[cfg(feature = "next")]
     Next(String),
 }
 
-/// Kinds of [`Message`] that this version knows.
+/// Number of [`Message`] variants that this version knows.
 const MESSAGES: u32 = if cfg!(feature = "next") { 8 } else { 7 };
 
-/// Gossip's bytes begin with their kind; these are of comparisons and repairs.
+/// The kinds of gossip message, given by the first byte, that belong to anti-entropy.
 const SYNC_KINDS: std::ops::RangeInclusive<u8> = 1..=7;
 
-/// Why a frame is no message.
+/// Why a frame could not be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unread {
-    /// Of a kind that only later versions know: nothing is wrong with it.
+    /// A message kind of a newer version. This is not a protocol violation.
     Unknown(u32),
-    /// No version says that.
+    /// The frame is malformed.
     Garbage,
 }
 
@@ -213,7 +210,7 @@ impl fmt::Display for Unread {
 }
 
 impl Message {
-    /// The version that it came with.
+    /// Returns the protocol version that introduced this message.
     pub fn since(&self) -> u16 {
         match self {
             #[cfg(feature = "next")]
@@ -222,18 +219,17 @@ impl Message {
         }
     }
 
-    /// A frame's payload.
+    /// Encodes the message as a frame payload.
     pub fn to_bytes(&self) -> Vec<u8> {
         // Writing to memory cannot fail for types of known length.
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    /// Reads a frame's payload. What a later version says behind the fields
-    /// that are known here is passed over.
+    /// Decodes a frame payload, ignoring trailing fields from newer versions.
     ///
     /// # Errors
-    /// When it is of a kind that is not known here, which is to be passed
-    /// over, too; or cannot be read.
+    /// The message kind is unknown, in which case the caller should skip it, or the payload is
+    /// malformed.
     pub fn read(bytes: &[u8]) -> Result<Self, Unread> {
         match postcard::take_from_bytes::<u32>(bytes) {
             Ok((kind, _)) if kind >= MESSAGES => Err(Unread::Unknown(kind)),
@@ -258,7 +254,7 @@ impl Message {
         }
     }
 
-    /// Whether a node of that role may say it.
+    /// Returns true if a node with this role may send the message.
     pub fn may_send(&self, role: NodeRole) -> bool {
         match self {
             Self::Consensus(_) | Self::Assign(_) | Self::Bulletin(_) | Self::Reported(_) => {
@@ -271,50 +267,49 @@ impl Message {
     }
 }
 
-/// Leader → node: the whole of what it is to do.
+/// Leader → node: the node's complete set of assignments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assign {
-    /// The leader's term: of two leaders the later one is right.
+    /// The leader's Raft term. The higher term wins.
     pub term: u64,
     pub set: AssignmentSet,
 }
 
-/// Leader → node: what every node must know whatever it runs. Whole, too; what
-/// may be long is shared by all that say it.
+/// Leader → node: the cluster information that every node needs, regardless of its tasks. Always
+/// sent in full. Large fields are shared between the bulletins of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bulletin {
     pub term: u64,
-    /// Log index that this was made at; an older one is refused.
+    /// The log index at which it was built. A node rejects an older bulletin.
     pub version: u64,
     pub cluster: ClusterId,
-    /// What the operator wants the addressee to be.
+    /// The recipient's desired role.
     pub role: NodeRole,
     pub managers: Vec<ManagerEntry>,
-    /// Nodes that were removed: nobody talks to them any more.
+    /// Removed nodes, with which no node may communicate.
     pub removed: Arc<Vec<NodeId>>,
-    /// Certificates of the cluster's authorities, PEM: more than one while
-    /// they are rotated.
+    /// The cluster's CA certificates, PEM. There is more than one during a rotation.
     pub ca_certs_pem: Vec<String>,
-    /// Of swarm scope, by id.
+    /// The swarm-scoped networks, sorted by id.
     pub networks: Arc<Vec<Network>>,
-    /// What is published and what has a name, by service id.
+    /// The services' published ports and DNS names, sorted by service id.
     pub directory: Arc<Vec<DirectoryEntry>>,
-    /// The addressee's own, on the cluster's networks.
+    /// The recipient's own addresses on cluster networks.
     pub addresses: Vec<Address>,
-    /// Containers without a service on the cluster's networks, of any node.
+    /// The attachments of all nodes' standalone containers to cluster networks.
     pub attachments: Arc<Vec<Attachment>>,
-    /// The UDP port at which tunnels between nodes end.
+    /// The UDP port of the tunnels between nodes.
     pub data_path_port: u32,
-    /// As [`Cluster::ca_crosses_pem`](crate::model::Cluster): shown beside the
-    /// addressee's own certificate.
+    /// As [`Cluster::ca_crosses_pem`](crate::model::Cluster). The recipient presents them with its
+    /// own certificate.
     pub ca_crosses_pem: Vec<String>,
-    /// Services that scale by themselves: nodes say what their tasks use. Where
-    /// workers are restricted, the last entry is no id and holds the restrictions.
+    /// Autoscaled services, for which nodes report task usage. If workers are restricted, the last
+    /// entry is not an id but encodes the restrictions.
     pub measured: Arc<Vec<ServiceId>>,
 }
 
 impl Bulletin {
-    /// Whether another one differs in its numbers alone.
+    /// Returns true if `other` differs at most in its term and version.
     pub fn says_the_same(&self, other: &Self) -> bool {
         let Self {
             term: _,
@@ -346,8 +341,8 @@ impl Bulletin {
             && *measured == other.measured
     }
 
-    /// Whether another one differs in services and networks alone: what a node
-    /// has no task of it can do without for a while.
+    /// Returns true if `other` differs at most in services and networks. A node without tasks of
+    /// those can wait for such an update.
     pub fn differs_in_services(&self, other: &Self) -> bool {
         let alike = Self {
             networks: other.networks.clone(),
@@ -363,57 +358,56 @@ impl Bulletin {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerEntry {
     pub contact: Contact,
-    /// The consensus library's number.
+    /// The manager's Raft member id.
     pub raft_id: u64,
 }
 
-/// A service as every node must know it to lead its clients to it.
+/// The service information that every node needs for DNS and load balancing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryEntry {
     pub service: ServiceId,
     pub name: String,
-    /// `dnsrr`: no virtual address.
+    /// `dnsrr`: the service has no VIP.
     pub is_dnsrr: bool,
     /// Ports of mode `ingress`.
     pub ports: Vec<PortConfig>,
-    /// Network ids with the names there, the service's own first.
+    /// The service's DNS names on each network, its own name first.
     pub names: Vec<(NetworkId, Vec<String>)>,
-    /// One a network and family; none for `dnsrr`.
+    /// One VIP per network and family. Empty for `dnsrr`.
     pub virtual_ips: Vec<Address>,
-    /// Callers are led to tasks on their own node, where there are some.
+    /// Connections go to tasks on the client's own node, if there are any.
     pub prefers_local: bool,
 }
 
-/// Node → leader: what it is and what is seen there. Sent again until the
-/// leader has it.
+/// Node → leader: the node's description and task status. Resent until acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The lower 32 bits count a node's reports since its start. The upper ones are
-    /// drawn at each start; older agents leave them 0.
+    /// The lower 32 bits count the node's reports since its start. The upper 32 bits are random for
+    /// each start, and 0 in older agents.
     pub number: u64,
-    /// Nothing that was said before holds; else `seen` is what changed.
+    /// If true, the report replaces all earlier ones. Otherwise `seen` holds only the changes.
     pub is_whole: bool,
-    /// `Some` when whole, or when it changed.
+    /// `Some` in a full report, or if it changed.
     pub description: Option<NodeDescription>,
-    /// The role that its certificate says.
+    /// The role in the node's certificate.
     pub role: NodeRole,
-    /// What it was last told.
+    /// The generation of the last assignment set that it received.
     pub generation: u64,
     pub bulletin: u64,
-    /// `None`: nothing is left of it.
+    /// `None` if the node no longer has the assignment.
     pub seen: Vec<(AssignmentId, Option<Seen>)>,
-    /// The sender's clock as it sent this: what `seen` says of time is on it.
+    /// The sender's monotonic clock at send time. The monotonic times in `seen` use the same clock.
     pub now: Millis,
-    /// What tasks in `seen` use, where it is measured.
+    /// The resource usage of the measured tasks in `seen`.
     pub loads: Vec<(AssignmentId, TaskLoad)>,
 }
 
-/// Leader → node: a report was taken in.
+/// Leader → node: acknowledges a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reported {
     pub term: u64,
     pub number: u64,
-    /// The leader knows nothing before this: it wants the whole.
+    /// The leader has no earlier state of this node and requests a full report.
     pub wants_whole: bool,
 }
 
@@ -422,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_later_version_says_is_read_or_named() {
+    fn ignores_trailing_fields_and_reports_unknown_message_kinds() {
         let mut bytes = Message::Leaving.to_bytes();
         assert_eq!(u32::from(bytes[0]) + 1, MESSAGES, "the last kind");
         bytes.extend([1, 2, 3]);

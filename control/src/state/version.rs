@@ -1,47 +1,46 @@
-//! Which version of the tables something in the managers' log needs.
+//! Format versions of Raft log entries and snapshots.
 //!
-//! Followers carry out what a leader made; one that passed over what it cannot
-//! read would go on with other tables than the rest. So what needs more than
-//! the first version says so in front, where every later version finds it and
-//! the first takes it for no entry at all.
+//! A follower that skipped data it cannot read would diverge from the other managers. Data that
+//! needs more than the first version therefore starts with a version marker. Every later version
+//! recognizes the marker, and the first version fails to decode it.
 //!
-//! **Invariant:** what is opened can be read whole, or is not read at all.
+//! Invariant: an entry or snapshot is read completely or not at all.
 
 use super::Change;
 use crate::model::{Service, TaskSpec};
 
-/// The newest that this build makes and reads. Raised with each new variant of
-/// [`Change`] and with whatever else the tables get.
+/// The newest format version that this build reads and writes. Increment it for each new [`Change`]
+/// variant and any other addition to the state.
 pub const VERSION: u16 = if cfg!(feature = "next") {
     3
 } else {
     PRIVILEGES
 };
 
-/// What bears no mark.
+/// The version of data without a marker.
 pub const FIRST: u16 = 1;
 
-/// With it came what services say of AppArmor and of Windows' accounts.
+/// The version that added AppArmor options and Windows credential specs to services.
 const PRIVILEGES: u16 = 2;
 
-/// No number begins like this in postcard, and both entries and snapshots of
-/// the first version begin with one.
+/// The version marker. No postcard varint begins like this, and version 1 entries and snapshots
+/// both begin with a varint.
 const MARK: [u8; 10] = [0xff; 10];
 
-/// What all of them need.
+/// Returns the highest version that any of the changes needs.
 pub(crate) fn needed(changes: &[Change]) -> u16 {
     let all = changes.iter().map(Change::since);
     all.fold(FIRST, u16::max)
 }
 
-/// What a service needs.
+/// Returns the version that a service's current and previous specs need.
 pub(super) fn of_service(service: &Service) -> u16 {
     let specs = service.previous_spec.iter().chain([&service.spec]);
     let all = specs.map(|spec| of_task(&spec.task_template));
     all.fold(FIRST, u16::max)
 }
 
-/// What the spec of a task needs.
+/// Returns the version that a task spec needs.
 pub(super) fn of_task(task: &TaskSpec) -> u16 {
     match &task.container_spec.privileges {
         Some(privileges) if !privileges.is_of_first() => PRIVILEGES,
@@ -49,7 +48,7 @@ pub(super) fn of_task(task: &TaskSpec) -> u16 {
     }
 }
 
-/// With the version in front, if it is not the first.
+/// Prefixes `bytes` with the marker and version, unless it is the first version.
 pub(crate) fn mark(version: u16, bytes: Vec<u8>) -> Vec<u8> {
     match version {
         ..=FIRST => bytes,
@@ -57,7 +56,7 @@ pub(crate) fn mark(version: u16, bytes: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// The version, and what it is of.
+/// Splits `bytes` into the version and the payload.
 pub(crate) fn open(bytes: &[u8]) -> (u16, &[u8]) {
     let marked = bytes.strip_prefix(&MARK);
     match marked.and_then(<[u8]>::split_first_chunk) {
@@ -73,7 +72,7 @@ mod tests {
     use crate::state::State;
 
     #[test]
-    fn the_first_version_bears_no_mark_and_reads_no_other() {
+    fn version_1_has_no_marker_and_cannot_decode_marked_data() {
         let entry = (WallTime(7), Vec::<Change>::new());
         let bytes = postcard::to_allocvec(&entry).unwrap();
         assert_eq!(mark(FIRST, bytes.clone()), bytes);
@@ -85,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn only_services_that_say_more_need_more() {
+    fn only_services_with_newer_fields_need_a_newer_version() {
         let spec = |app_armor| {
             let mut spec = ServiceSpec::default();
             spec.task_template.container_spec.privileges = Some(Privileges {

@@ -3,22 +3,22 @@
 use super::*;
 
 impl View<'_> {
-    /// Every task, newest attempt of a slot first.
+    /// Returns all tasks, with the newest attempt of each slot first.
     pub fn tasks(&self) -> Vec<Task> {
         let mut tasks = self.newest_first(self.state.assignments());
         tasks.extend(self.pending.keys().flat_map(|id| self.unplaced(id)));
         tasks
     }
-    /// Of one service.
+    /// Returns the tasks of one service.
     pub fn tasks_of(&self, service: &ServiceId) -> Vec<Task> {
         let mut tasks = self.newest_first(self.state.assignments_of(service));
         tasks.extend(self.unplaced(service));
         tasks
     }
-    /// By full id or unique prefix; a task has no name of its own to look up.
+    /// Finds a task by full id or unique id prefix. Tasks cannot be looked up by name.
     ///
     /// # Errors
-    /// `task x not found`.
+    /// `task x not found`, or the prefix is ambiguous.
     pub fn find_task(&self, argument: &str) -> Result<Task, Refusal> {
         let mut matching = self
             .tasks()
@@ -34,7 +34,7 @@ impl View<'_> {
         }
     }
 
-    /// Running against wanted.
+    /// Counts a service's running, desired and completed tasks.
     pub fn counts(&self, service: &Service) -> ServiceCounts {
         let mut counts = ServiceCounts::default();
         let mut live = 0;
@@ -52,7 +52,7 @@ impl View<'_> {
             if !assignment.is_live() || self.is_lost(assignment) {
                 continue;
             }
-            // As Docker: a task that will not run again is not wanted to.
+            // As in Docker, a task that will not be restarted does not count as desired.
             if !seen.is_some_and(|seen| seen.is_exhausted) {
                 live += 1;
             }
@@ -64,7 +64,7 @@ impl View<'_> {
             mode if mode.is_global() => {
                 let unplaced = self.pending.get(&service.id);
                 let nodes = unplaced.iter().flat_map(|of| of.nodes.keys());
-                // Not those where an older task stays meanwhile.
+                // Exclude nodes that still run an older task, which is already counted.
                 let is_its = |of: &Assignment| of.is_live() && of.service == service.id;
                 let bare = nodes.filter(|node| !self.state.assignments_on(node).any(is_its));
                 live + bare.count() as u64
@@ -74,13 +74,13 @@ impl View<'_> {
         counts
     }
 
-    /// Its node is down, and it may wait for that one.
+    /// Returns true if the assignment's node is down.
     fn is_lost(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref();
         node.is_some_and(|id| self.reach.is_down(id))
     }
 
-    /// A task for each node on which a global service is to be and cannot.
+    /// Returns a pending task for each node on which a global service should run but cannot.
     fn unplaced(&self, service: &ServiceId) -> Vec<Task> {
         let (Some(unplaced), Some(service)) =
             (self.pending.get(service), self.state.service(service))
@@ -108,7 +108,7 @@ impl View<'_> {
 
     fn newest_first<'b>(&self, assignments: impl Iterator<Item = &'b Assignment>) -> Vec<Task> {
         let mut ordered: Vec<&Assignment> = assignments.collect();
-        // Wall clocks jump, log indexes do not.
+        // Order by log index, because wall clocks can jump.
         ordered.sort_by_cached_key(|of| {
             let node = of.node.clone().filter(|_| of.slot == 0);
             (of.service.clone(), of.slot, node, Reverse(of.born))
@@ -120,7 +120,7 @@ impl View<'_> {
         tasks
     }
 
-    /// The attempts of one assignment as tasks, oldest first.
+    /// Returns the attempts of one assignment as tasks, oldest first.
     fn attempts(&self, assignment: &Assignment) -> Vec<Task> {
         let revision = self
             .state
@@ -131,7 +131,7 @@ impl View<'_> {
         let attempts = seen.map_or(&[][..], |seen| &seen.attempts);
         if attempts.is_empty() {
             if !assignment.is_live() {
-                // It never was, or nothing of it is left.
+                // It never started, or all its attempts have been removed.
                 return Vec::new();
             }
             let status = self.unseen(assignment);
@@ -143,7 +143,7 @@ impl View<'_> {
         let tasks = attempts.iter().enumerate().map(|(index, attempt)| {
             let mut status = attempt.status.clone();
             if is_lost && index == last && !status.state.is_terminal() {
-                // As a leader says that never heard of it.
+                // Show the same status as a leader would that has no report of the task.
                 let container = status.container;
                 status = self.unseen(assignment);
                 status.container = container;
@@ -169,7 +169,7 @@ impl View<'_> {
         tasks.collect()
     }
 
-    /// Why a task hears nothing of its node. Short: clients cut it off soon.
+    /// Returns why there is no status from a task's node. Kept short, because clients truncate it.
     fn missing(&self, id: &NodeId) -> String {
         let node = self.state.node(id);
         let name = node.map_or("", |node| node.description.hostname.as_str());
@@ -183,8 +183,7 @@ impl View<'_> {
         }
     }
 
-    /// The status of an assignment that no node has taken up yet, or that waits
-    /// for its own.
+    /// Returns the status of an assignment that no node has accepted yet, or whose node is down.
     fn unseen(&self, assignment: &Assignment) -> TaskStatus {
         if let Some(node) = &assignment.node {
             return TaskStatus {
@@ -201,7 +200,7 @@ impl View<'_> {
     }
 }
 
-/// The status of what has no node, or does not fit on its only one.
+/// Returns the status of a task that has no node, or does not fit on its only possible node.
 fn waits(assignment: &Assignment, why: String) -> TaskStatus {
     TaskStatus {
         state: TaskState::Pending,
@@ -239,8 +238,9 @@ fn task(
     }
 }
 
-/// Clients sort a slot's tasks by when they were made: a board that is back may
-/// try once more what has a successor, which is to stay the newest.
+/// Caps each task's creation time at that of its successor. Clients sort a slot's tasks by creation
+/// time, and a returning node may restart a task that has been replaced. The replacement must still
+/// sort as the newest.
 fn age(tasks: &mut [Task]) {
     for index in 1..tasks.len() {
         let (newer, older) = tasks.split_at_mut(index);
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_board_tries_once_more_is_no_newer_than_its_successor() {
+    fn a_restarted_old_task_never_sorts_newer_than_its_successor() {
         let made = |(slot, at)| {
             let meta = Meta {
                 created_at: WallTime(at),

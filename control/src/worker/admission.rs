@@ -1,14 +1,14 @@
-//! Bounds the tasks that a node takes, whatever the leader assigns.
+//! Limits the tasks that a node accepts, whatever the leader assigns.
 //!
-//! The planner keeps within a node's room by itself. These checks cover a leader
-//! or a log of an older version.
+//! The planner already respects a node's capacity. These checks cover a leader or a log of an older
+//! version.
 //!
-//! Invariant: a task that has run here is never dropped for lack of room.
+//! Invariant: a task that has run here is never dropped for lack of capacity.
 
 use super::*;
 use crate::limits::{NodeRoom, weight};
 
-/// Tasks that never ran and are resumed after a restart. The leader assigns the
+/// Maximum number of never-started tasks that are resumed after a restart. The leader assigns the
 /// others again.
 const RESUMED_MAX: usize = 256;
 
@@ -18,7 +18,7 @@ impl Worker {
         self.room = Some(room.with_slack());
     }
 
-    /// Drops the new assignments that do not fit, youngest first.
+    /// Drops the new assignments that do not fit, newest first.
     pub(super) fn admit(&self, assignments: &mut Vec<Assigned>) {
         let is_new = |of: &Assigned| of.is_live() && !self.runs.contains_key(&of.id);
         let Some(room) = self.room.filter(|_| assignments.iter().any(is_new)) else {
@@ -44,8 +44,8 @@ impl Worker {
         }
     }
 
-    /// Forgets the surplus of tasks that never ran. Their containers, if any, are
-    /// then removed as strays.
+    /// Drops never-started tasks beyond `RESUMED_MAX`. Their containers, if any, are then removed
+    /// as strays.
     pub(super) fn shed_unstarted(&mut self, found: &[Observation]) {
         let is_unstarted = |of: &&Observation| {
             matches!(
