@@ -1,31 +1,31 @@
-//! The node's half of fencing: a lease that every answer of the leader
-//! renews, and without which no fenced task runs here.
+//! The node's side of fencing. Every response from the leader renews a lease, and fenced tasks run
+//! only while it is valid.
 //!
-//! **Invariant:** the lease counts from when the question left, so it is never
-//! longer than what the leader counts from its answer.
+//! Invariant: the node counts the lease from when it sent the request, so it never outlasts the
+//! lease that the leader counts from its response.
 
 use super::*;
 
-/// How long a restarted agent waits for the leader's first answer, in ms.
+/// How long a restarted agent waits for the leader's first response, in ms.
 const FIRST_ANSWER_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
-    /// When it is over; `None`: the leader has not answered yet.
+    /// When the lease expires. `None` if the leader has not responded yet.
     until: Option<Millis>,
-    /// When the leader was asked last.
+    /// When the last renewal request was sent.
     asked: Option<Millis>,
     pub(super) is_isolated: bool,
-    /// No leader has answered since the start: what runs may go on for the
-    /// time to ask, and nothing may start.
+    /// No leader has responded since the agent started. Running tasks may continue for
+    /// `FIRST_ANSWER_MS`, and none may start.
     pub(super) is_barred: bool,
 }
 
 impl Worker {
-    /// Whether the leader is to be asked now. The engine then sends it a
-    /// report, empty if need be, and hands the moment that it left to
-    /// [`Worker::confirmed`] when the answer comes. It asks here after every
-    /// input; [`Worker::due`] sees to it that there is one in time.
+    /// Returns true if the lease should be renewed now. The engine then sends the leader a report,
+    /// empty if necessary, and passes its send time to [`Worker::confirmed`] when the response
+    /// arrives. The engine calls this after every input, and [`Worker::due`] ensures a timely
+    /// wake-up.
     pub fn renews(&mut self, now: Millis) -> bool {
         let is_due = self.renewal_due().is_some_and(|due| due <= now);
         if is_due {
@@ -34,14 +34,14 @@ impl Worker {
         is_due
     }
 
-    /// This agent ends. The leader is asked once more: what it answers is to last
-    /// until the next agent is there.
+    /// Makes a renewal due before the agent exits, so that the lease lasts until the next agent
+    /// starts.
     pub fn renew_before_end(&mut self) {
         self.fence.asked = None;
     }
 
-    /// A leader with a quorum answered what left here at `sent`. A leader
-    /// answers itself.
+    /// Renews the lease after a leader with quorum responded to the request sent at `sent`. The
+    /// leader confirms its own lease.
     pub fn confirmed(&mut self, at: Moment, sent: Millis) {
         let until = sent.plus(FENCE_LEASE_MS);
         self.fence.until = self.fence.until.max(Some(until));
@@ -49,29 +49,29 @@ impl Worker {
         self.keep_fence(at, was_barred);
     }
 
-    /// Until when fenced tasks may run, where there are any: only what a leader
-    /// answered counts.
+    /// Returns the lease's expiry if there are fenced tasks. Only a lease confirmed by a leader
+    /// counts.
     pub fn lease(&self) -> Option<Millis> {
         let has_fenced = self.runs.values().any(Run::needs_lease);
         let until = self.fence.until.filter(|_| !self.fence.is_barred);
         until.filter(|_| has_fenced)
     }
 
-    /// What runs when the agent starts gets the time to ask, and no more: how
-    /// long the agent was away nobody knows.
+    /// Gives already running tasks only `FIRST_ANSWER_MS` at startup, because the agent's downtime
+    /// is unknown.
     pub(super) fn begin_fence(&mut self, at: Moment) {
         self.fence.until = Some(at.now.plus(FIRST_ANSWER_MS));
         self.fence.is_barred = true;
     }
 
-    /// Whether no fenced task may start: the leader has not answered yet, or one
-    /// that nobody remembers may still run.
+    /// Returns true if fenced tasks may not start: the leader has not responded yet, or an
+    /// untracked container may still be running.
     pub(super) fn is_barred(&self) -> bool {
         self.fence.is_barred || !self.strays.is_empty()
     }
 
-    /// Stops or releases the fenced tasks when the lease is over or anew.
-    /// `is_news`: something else is news of it.
+    /// Stops or releases the fenced tasks when the lease expires or is regained. `is_news` forces
+    /// an update after another change, such as to `is_barred`.
     pub(super) fn keep_fence(&mut self, at: Moment, is_news: bool) {
         let is_isolated = self.fence.until.is_none_or(|until| until <= at.now);
         if is_isolated == self.fence.is_isolated && !is_news {
@@ -91,7 +91,7 @@ impl Worker {
         }
     }
 
-    /// When the fence comes due: to ask, or to stop.
+    /// Returns the time of the next renewal or of the lease's expiry, whichever is earlier.
     pub(super) fn fence_due(&self) -> Option<Millis> {
         let renewal = self.renewal_due()?;
         let over = self.fence.until.filter(|_| !self.fence.is_isolated);
@@ -170,8 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_prepared_before_a_start_waits_for_the_leader_all_the_same() {
-        // Within the time to ask, which is for what runs already.
+    fn a_prepared_fenced_task_waits_for_the_leaders_first_response() {
+        // This is within `FIRST_ANSWER_MS`, which covers only tasks that are already running.
         let mut worker = worker(moment(0));
         assert!(worker.renews(Millis(0)));
         prepare(&mut worker, moment(100), 1);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_fenced_starts_beside_a_container_that_nobody_remembers() {
+    fn no_fenced_task_starts_while_a_stray_container_exists() {
         let at = moment(100);
         let mut worker = worker(moment(0));
         start(&mut worker, at, 7);
@@ -195,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn a_fenced_task_starts_when_the_leader_answers_and_stops_when_it_does_not() {
+    fn a_fenced_task_starts_with_a_lease_and_stops_when_it_expires() {
         let mut worker = worker(moment(0));
-        // The time to ask after a start has passed.
+        // Let time pass without a response from the leader.
         worker.wake(moment(FENCE_RENEW_MS));
         assert!(worker.renews(Millis(FENCE_RENEW_MS)));
         assert!(!worker.renews(Millis(FENCE_RENEW_MS)), "asked already");
@@ -209,7 +209,7 @@ mod tests {
         worker.confirmed(moment(2_200), Millis(FENCE_RENEW_MS));
         assert_eq!(steps(&mut worker), [Step::Start { task: task(1) }]);
         start(&mut worker, moment(2_300), 1);
-        // Answers stop coming.
+        // The leader stops responding.
         let over = FENCE_RENEW_MS + FENCE_LEASE_MS;
         let mut now = moment(2_300);
         while now.now.0 < over {
@@ -231,7 +231,7 @@ mod tests {
             message: String::new(),
         };
         worker.observe(moment(over + 500), exited);
-        // It gets ready again, and waits for the leader; it has not failed.
+        // The task is prepared again and waits for the leader. The stop is not a failure.
         prepare(&mut worker, moment(over + 600), 2);
         assert_eq!(steps(&mut worker), []);
         let seen = worker.seen(&"a".into()).unwrap();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_that_outlives_the_worker_is_a_leaders_and_lasts_until_the_end() {
+    fn lease_is_reported_from_confirmation_until_the_task_exits() {
         let mut worker = worker(moment(0));
         assert_eq!(worker.lease(), None, "the time to ask is no lease");
         prepare(&mut worker, moment(100), 1);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn without_fenced_tasks_nobody_is_asked() {
+    fn no_lease_is_renewed_without_fenced_tasks() {
         let mut worker = Worker::recover(moment(0), Vec::new());
         assert_eq!(worker.due(), None);
         assert!(!worker.renews(Millis(1 << 40)));

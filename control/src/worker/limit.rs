@@ -1,16 +1,16 @@
-//! How long a task may take to come up: opt-in, by a label of its service.
+//! Limits how long a task may take to start. Enabled by a service label.
 
 use crate::model::*;
 use crate::units;
 
-/// Why a task was given up that did not come up.
+/// Error text for a task that did not start in time.
 pub(super) const TOO_SLOW: &str = "not up within its skep.start-timeout";
 
-/// Counts the time in which an attempt is prepared and started, not that in
-/// which it waits for its turn.
+/// Counts the time that an attempt spends preparing and starting. Time spent waiting in `Ready` is
+/// excluded.
 #[derive(Debug, Default)]
 pub(super) struct StartLimit {
-    /// `None`: as long as it likes.
+    /// `None` if there is no limit.
     most_ms: Option<u64>,
     spent_ms: u64,
     busy_since: Option<Millis>,
@@ -19,7 +19,7 @@ pub(super) struct StartLimit {
 impl StartLimit {
     pub(super) fn of(labels: &Labels) -> Self {
         let limit = labels.get(START_TIMEOUT_LABEL);
-        // What does not read was refused when it came.
+        // Invalid durations were rejected on submission.
         let nanos = limit.and_then(|text| units::parse_duration(text).ok());
         Self {
             most_ms: nanos.map(|nanos| Millis(0).plus_nanos(nanos).0),
@@ -27,12 +27,12 @@ impl StartLimit {
         }
     }
 
-    /// Another attempt begins.
+    /// Resets the timer for a new attempt.
     pub(super) fn begin(&mut self) {
         (self.spent_ms, self.busy_since) = (0, None);
     }
 
-    /// The attempt has got so far.
+    /// Starts or pauses the timer according to the attempt's new state.
     pub(super) fn note(&mut self, now: Millis, state: TaskState) {
         if matches!(state, TaskState::Preparing | TaskState::Starting) {
             self.busy_since.get_or_insert(now);
@@ -41,7 +41,7 @@ impl StartLimit {
         }
     }
 
-    /// When it has taken too long.
+    /// Returns when the limit expires, if the timer is running.
     pub(super) fn due(&self) -> Option<Millis> {
         let left = self.most_ms?.saturating_sub(self.spent_ms);
         self.busy_since.map(|since| since.plus(left))
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_work_counts() {
+    fn only_preparing_and_starting_count_toward_the_limit() {
         let labels = Labels::from([(START_TIMEOUT_LABEL.into(), "10s".into())]);
         let mut limit = StartLimit::of(&labels);
         assert_eq!(limit.due(), None);

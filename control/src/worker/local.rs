@@ -1,45 +1,45 @@
-//! Restart policy of standalone containers: `no`, `on-failure[:n]`, `always`,
-//! `unless-stopped`, as dockerd has it.
+//! The restart policies of standalone containers, as in dockerd: `no`, `on-failure[:n]`, `always`
+//! and `unless-stopped`.
 
 use super::{Observation, Step};
 use crate::model::*;
 use std::collections::BTreeMap;
 
-/// First pause before a restart; doubled each time (Docker's).
+/// Docker's initial restart delay. Doubles with each restart.
 const PAUSE_MS_MIN: u64 = 100;
-/// Longest pause (Docker's).
+/// Docker's maximum restart delay.
 const PAUSE_MS_MAX: u64 = 60_000;
-/// Up for so long, a container starts over with the shortest pause (Docker's).
+/// After a container has run this long, the delay resets to the minimum, as in Docker.
 const STEADY_MS: u64 = 10_000;
 
-/// What to do about a container whose process is gone.
+/// The action to take after a container has exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalVerdict {
     Leave,
     RestartIn { millis: u64 },
 }
 
-/// How a standalone container went.
+/// The inputs to the restart decision for a standalone container.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalExit<'a> {
     pub policy: &'a HostRestartPolicy,
     pub code: i64,
     /// Stopped or killed by a user.
     pub by_user: bool,
-    /// Found so when the agent started.
+    /// The exit was discovered when the agent started.
     pub at_boot: bool,
     /// Restarts by policy since a user started it.
     pub restarts: u32,
-    /// The last pause; 0 before the first.
+    /// The previous restart delay. 0 before the first restart.
     pub pause_ms: u64,
-    /// How long it was up.
+    /// How long the container ran.
     pub up_ms: u64,
 }
 
-/// Docker's rule, for one exit.
+/// Applies Docker's restart rules to one exit.
 pub fn decide_local(exit: LocalExit<'_>) -> LocalVerdict {
     let wanted = match exit.policy.name.as_str() {
-        // A user's stop holds until the agent starts again.
+        // A manual stop lasts until the agent restarts.
         "always" => exit.at_boot || !exit.by_user,
         "unless-stopped" => !exit.by_user,
         "on-failure" => {
@@ -60,7 +60,7 @@ pub fn decide_local(exit: LocalExit<'_>) -> LocalVerdict {
     LocalVerdict::RestartIn { millis }
 }
 
-/// What is remembered of one container.
+/// The restart state of one container.
 #[derive(Clone, Debug, Default)]
 struct Local {
     up_since: Option<Millis>,
@@ -69,8 +69,8 @@ struct Local {
     due: Option<Millis>,
 }
 
-/// The containers whose restarts are counted. Forgotten when a user takes a
-/// container into his own hands; containers are what bounds it.
+/// The restart state of all standalone containers. An entry is dropped when a user starts or stops
+/// the container, and the number of containers bounds the size.
 #[derive(Debug, Default)]
 pub(super) struct Locals {
     known: BTreeMap<ContainerId, Local>,
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_differ_in_what_a_user_may_stop() {
+    fn restart_depends_on_policy_exit_code_and_manual_stop() {
         assert!(!decide("no", 1, false, false));
         assert!(!decide("", 1, false, false));
         assert!(decide("on-failure", 1, false, false));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_doubles_and_starts_over_after_ten_seconds_up() {
+    fn the_delay_doubles_and_resets_after_ten_seconds_of_uptime() {
         let mut locals = Locals::default();
         let container = ContainerId::from("c");
         let mut now = Millis(1000);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn on_failure_counts_its_restarts() {
+    fn on_failure_stops_at_the_maximum_retry_count() {
         let mut locals = Locals::default();
         let container = ContainerId::from("c");
         let mut restarts = 0;

@@ -1,18 +1,16 @@
-//! What tasks use whose services scale by themselves: read every few seconds
-//! while one runs here, and told in coarse steps.
+//! Measures the resource usage of autoscaled services' tasks. Usage is sampled every few seconds
+//! while such a task runs here, and only significant changes are reported.
 //!
-//! **Invariant:** where there is no such task nothing wakes up for it, and a
-//! steady load is told once.
+//! Invariant: without such tasks there are no wake-ups, and a steady load is reported once.
 
 use super::*;
 
-/// How often such a task is looked at, in milliseconds.
+/// Sampling interval in milliseconds.
 const EVERY_MS: u64 = 5_000;
-/// Use that differs from what was told by no more than the larger of that much
-/// and an eighth is the same.
+/// A change is reported only if it exceeds both this value and an eighth of the last reported one.
 const STEP: u64 = 2;
 
-/// What is known of the use of this node's tasks.
+/// The usage measurements of this node's tasks.
 #[derive(Debug, Default)]
 pub(super) struct Gauges {
     services: BTreeSet<ServiceId>,
@@ -20,7 +18,7 @@ pub(super) struct Gauges {
     known: BTreeMap<AssignmentId, Gauge>,
 }
 
-/// Of one attempt.
+/// The last sample and reported load of one attempt.
 #[derive(Debug)]
 struct Gauge {
     task: TaskId,
@@ -30,19 +28,19 @@ struct Gauge {
 }
 
 impl Worker {
-    /// The tasks of these services are measured from now on, and no others.
+    /// Sets the services whose tasks are measured.
     pub fn measure(&mut self, services: &[ServiceId]) {
         if !services.iter().eq(&self.gauges.services) {
             self.gauges.services = services.iter().cloned().collect();
         }
     }
 
-    /// What is known of a task's use.
+    /// Returns a task's last reported load.
     pub fn load(&self, id: &AssignmentId) -> Option<TaskLoad> {
         self.gauges.known.get(id)?.load
     }
 
-    /// All that is known of it.
+    /// Returns the last reported load of every measured task.
     pub fn loads(&self) -> impl Iterator<Item = (AssignmentId, TaskLoad)> {
         let known = self.gauges.known.iter();
         known.filter_map(|(id, gauge)| Some((id.clone(), gauge.load?)))
@@ -50,7 +48,7 @@ impl Worker {
 
     fn measured(&self) -> impl Iterator<Item = (&AssignmentId, &TaskId)> {
         let services = &self.gauges.services;
-        // Most nodes measure nothing, and need not look.
+        // Most nodes measure nothing and can skip the scan.
         let runs = (!services.is_empty()).then_some(&self.runs);
         let runs = runs.into_iter().flatten();
         let runs = runs.filter(|(_, run)| services.contains(&run.assigned().service));
@@ -66,7 +64,7 @@ impl Worker {
         first.map(|_| self.gauges.asked_at.plus(EVERY_MS))
     }
 
-    /// Has the tasks looked at, if it is time.
+    /// Requests new samples if they are due.
     pub(super) fn keep_measuring(&mut self, now: Millis) {
         if self.measure_due().is_none_or(|due| due > now) {
             return;
@@ -81,7 +79,7 @@ impl Worker {
         self.out.steps.extend(steps);
     }
 
-    /// A task has used so much until now.
+    /// Records a sample of a task's cumulative usage and updates its load.
     pub(super) fn used(&mut self, now: Millis, task: &TaskId, usage: Usage) {
         let Some((id, _)) = self.tasks.get(task) else {
             return;
@@ -127,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_load_is_told_once() {
+    fn a_steady_load_is_reported_once() {
         let mut worker = Worker::default();
         let (id, task) = (AssignmentId::from("a"), TaskId::from("a1"));
         worker.tasks.insert(task.clone(), (id.clone(), 1));
@@ -145,7 +143,7 @@ mod tests {
         assert_eq!(use_until(6, 4_000, 507), (true, Some((80, 100))));
         assert_eq!(use_until(11, 8_200, 1_040), (false, Some((80, 100))));
         assert_eq!(use_until(16, 8_300, 1_040), (true, Some((2, 0))));
-        // Begun anew, it counts from nothing.
+        // After a restart, the counters start from zero.
         assert_eq!(use_until(21, 0, 0), (false, Some((2, 0))));
     }
 }

@@ -1,8 +1,9 @@
-//! The node's half: what it was assigned against what is seen here becomes the
-//! next step of each task. Restarts are decided here, with or without managers.
+//! The node's task reconciler. It compares the node's assignments with local observations and
+//! produces each task's next step, which the executor performs. Restarts are decided here, so they
+//! work without managers.
 //!
-//! **Invariant:** an attempt's number is durable before its first step leaves,
-//! so no attempt id is used twice. It does not know how a step is done.
+//! Invariant: an attempt's number is durable before its first step is issued, so no attempt id is
+//! used twice.
 
 mod admission;
 mod fence;
@@ -25,29 +26,29 @@ use run::Run;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Everything needed to make one attempt's container, without asking anyone.
+/// Everything needed to create one attempt's container without contacting a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRun {
     pub task: TaskId,
-    /// Of the task and of its container.
+    /// The name of the task and of its container.
     pub name: String,
     pub slot: u64,
     pub service: ServiceId,
     pub service_name: String,
     pub service_labels: Labels,
     pub node: NodeId,
-    /// Networks are ids.
+    /// Networks are resolved to ids.
     pub spec: TaskSpec,
-    /// All ports of the endpoint; those of mode `host` are published with the
-    /// container itself, those of mode `ingress` come as [`crate::routes`].
+    /// All ports of the endpoint. `host` ports are published with the container, and `ingress`
+    /// ports through [`crate::routes`].
     pub ports: Vec<PortConfig>,
-    /// What the leader gave it on the cluster's networks: it is to be reached
-    /// at these and at no other there.
+    /// The addresses that the leader allocated on cluster networks. The container must use exactly
+    /// these.
     pub addresses: Vec<Address>,
 }
 
 impl TaskRun {
-    /// An attempt of what this node was told to run.
+    /// Builds the parameters for one attempt of an assignment.
     fn of(assigned: &Assigned, node: &NodeId, task: &TaskId) -> Self {
         Self {
             task: task.clone(),
@@ -64,45 +65,41 @@ impl TaskRun {
     }
 }
 
-/// What the executor shall do next. Every step is idempotent: doing it again,
-/// or for something that is already there or gone, is no error. Steps of one
-/// task are done in order; a `Stop` or `Remove` overtakes a `Prepare` that is
-/// under way and cancels it.
+/// An instruction for the executor. Every step is idempotent: repeating it, or applying it to
+/// something that already exists or is gone, is not an error. The steps of one task run in order,
+/// except that `Stop` and `Remove` cancel a `Prepare` in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Make all but the process: image, root file system, network. Answered
-    /// by `Prepared` or `Rejected`.
+    /// Set up the image, root file system and network, but not the process. Results in `Prepared`
+    /// or `Rejected`.
     Prepare(Box<TaskRun>),
-    /// Answered by `Started`, or by `Exited` if the process cannot start.
+    /// Start the process. Results in `Started`, or in `Exited` if it cannot start.
     Start { task: TaskId },
-    /// Stop signal, then kill after `grace_ms`. Answered by `Exited`.
+    /// Send the stop signal, then kill after `grace_ms`. Results in `Exited`.
     Stop { task: TaskId, grace_ms: u64 },
-    /// Erase the container and its logs, killing it if it still runs.
-    /// Answered by `Removed`.
+    /// Remove the container and its logs, killing it if it is still running. Results in `Removed`.
     Remove { task: TaskId },
-    /// Start a standalone container again: its restart policy says so.
+    /// Restart a standalone container according to its restart policy.
     RestartLocal { container: ContainerId },
-    /// Secrets and configs that tasks of this node may still need; it is to
-    /// have no other.
+    /// Keep only these secrets and configs, which this node's tasks may still need.
     KeepFiles { files: BTreeSet<FileId> },
-    /// See what a running task has used. Answered by `Used`, if it still runs.
+    /// Sample a task's resource usage. Results in `Used` if it is still running.
     Measure { task: TaskId },
 }
 
-/// What the executor saw. Facts, in the order in which they happened for a
-/// task; telling one twice does no harm.
+/// An event from the executor. The events of one task arrive in order, and duplicates are harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Observation {
     Prepared {
         task: TaskId,
         container: ContainerId,
     },
-    /// It takes a while, because of what `message` says.
+    /// Preparation is still in progress, for the reason in `message`.
     Preparing {
         task: TaskId,
         message: String,
     },
-    /// It cannot be prepared; `message` is Docker's: `No such image: x`.
+    /// Preparation failed. `message` uses Docker's wording: `No such image: x`.
     Rejected {
         task: TaskId,
         message: String,
@@ -111,15 +108,15 @@ pub enum Observation {
         task: TaskId,
         container: ContainerId,
         pid: u32,
-        /// When it came up, for people to read; `NEVER`: now.
+        /// The start time, for display. `NEVER` means now.
         since: WallTime,
         addresses: Vec<Address>,
-        /// Host-mode ports with the port that was really bound.
+        /// Host-mode ports, with the port numbers that were actually bound.
         ports: Vec<PortConfig>,
-        /// `None` when the container has no health check or none is probed.
+        /// `None` if the container has no health check or is not probed.
         health: Health,
     },
-    /// A probe's verdict changed.
+    /// The health status changed.
     Health {
         task: TaskId,
         health: Health,
@@ -128,50 +125,48 @@ pub enum Observation {
     },
     Exited {
         task: TaskId,
-        /// Docker's: 128 + n for signal n; 127, 126, 125 when it did not start.
+        /// As in Docker: 128 + n for signal n, and 125, 126 or 127 if it did not start.
         code: i64,
-        /// Killed for want of memory.
+        /// The OOM killer ended the process.
         oom: bool,
         /// Why it did not start; empty for a process that ran.
         message: String,
     },
-    /// It was running when the machine went down: told once, at start.
+    /// The task was running when the machine went down. Reported once, at startup.
     Lost {
         task: TaskId,
     },
     Removed {
         task: TaskId,
     },
-    /// Since it began.
+    /// The task's cumulative usage since it started.
     Used {
         task: TaskId,
         usage: Usage,
     },
-    /// A standalone container's process is up.
+    /// A standalone container's process has started.
     LocalStarted {
         container: ContainerId,
     },
-    /// A standalone container's process is gone, or was found gone when the
-    /// agent started.
+    /// A standalone container's process has exited, or was found to be gone when the agent started.
     LocalExited {
         container: ContainerId,
         policy: HostRestartPolicy,
         code: i64,
-        /// A user stopped or killed it; remembered by the executor until a
-        /// user starts it.
+        /// A user stopped or killed it. The executor remembers this until a user starts it again.
         by_user: bool,
-        /// Found so when the agent started.
+        /// The exit was discovered when the agent started.
         at_boot: bool,
     },
-    /// A standalone container is no more, or a user took it into his own
-    /// hands (stop, start): a pending restart is off.
+    /// A standalone container was removed, or a user stopped or started it. Cancels any pending
+    /// restart.
     LocalForgotten {
         container: ContainerId,
     },
 }
 
 impl Observation {
-    /// The task it is about; `None` for standalone containers.
+    /// Returns the task that the event concerns, or `None` for standalone containers.
     pub fn task(&self) -> Option<&TaskId> {
         match self {
             Self::Prepared { task, .. }
@@ -190,8 +185,7 @@ impl Observation {
     }
 }
 
-/// All that a node runs for services, and the restarts of its standalone
-/// containers.
+/// The state of a node's service tasks and of its standalone containers' restarts.
 #[derive(Debug, Default)]
 pub struct Worker {
     node: NodeId,
@@ -199,35 +193,34 @@ pub struct Worker {
     history_limit: i64,
     runs: BTreeMap<AssignmentId, Run>,
     tasks: BTreeMap<TaskId, (AssignmentId, u32)>,
-    /// Assignments of a slot, by birth.
+    /// The assignments of each slot, oldest first.
     slots: BTreeMap<(ServiceId, u64), BTreeSet<(u64, AssignmentId)>>,
-    /// Containers that nobody knows, on their way out.
+    /// Untracked containers that are being removed.
     strays: BTreeSet<TaskId>,
-    /// Secrets and configs that its tasks name, as the executor was told.
+    /// The secrets and configs in the last `KeepFiles` step.
     files: BTreeSet<FileId>,
     locals: Locals,
     fence: Fence,
     gauges: Gauges,
-    /// `None`: not known yet.
+    /// The node's capacity. `None` if not known yet.
     room: Option<crate::limits::NodeRoom>,
     out: Out,
 }
 
-/// What came of the last calls.
+/// The output accumulated since the last `take`.
 #[derive(Debug, Default)]
 pub struct Out {
-    /// In order. When there are `records`, they wait until these are durable.
+    /// Steps to execute in order, but only once any `records` are durable.
     pub steps: Vec<Step>,
     pub records: Vec<NodeRecord>,
-    /// What is seen of these is not what it was.
+    /// Assignments whose observed state changed.
     pub changed: BTreeSet<AssignmentId>,
-    /// These use more or less than before.
+    /// Assignments whose load changed.
     pub loads: BTreeSet<AssignmentId>,
 }
 
 impl Worker {
-    /// From the records of the node's log, as they are. [`Worker::go_on`] is
-    /// to follow.
+    /// Rebuilds the worker from the node's log. Call [`Worker::go_on`] next.
     pub fn recover(at: Moment, records: Vec<NodeRecord>) -> Self {
         let mut worker = Self::default();
         worker.begin_fence(at);
@@ -237,14 +230,14 @@ impl Worker {
         worker
     }
 
-    /// Goes on from what the executor found.
+    /// Resumes after recovery, given the containers that the executor found.
     pub fn go_on(&mut self, at: Moment, found: Vec<Observation>) {
         self.shed_unstarted(&found);
         for observation in found {
             self.observe_found(at, observation);
         }
         let ids: Vec<AssignmentId> = self.runs.keys().cloned().collect();
-        // Told by nobody: the cluster was left, and what is here is leftovers.
+        // No node id means that the node has left the cluster, so all tasks are leftovers.
         let is_left = self.node == NodeId::default();
         for id in ids {
             if is_left && let Some(run) = self.runs.get_mut(&id) {
@@ -256,8 +249,8 @@ impl Worker {
         self.tell_files();
     }
 
-    /// Takes in what this node is told. An older generation is refused: it
-    /// would bring back what is over.
+    /// Applies an assignment set from the leader. An older generation is ignored, because it would
+    /// revive tasks that have ended.
     pub fn assign(&mut self, at: Moment, mut set: AssignmentSet) {
         if set.node == self.node && set.generation < self.generation {
             return;
@@ -286,7 +279,7 @@ impl Worker {
         self.tell_files();
     }
 
-    /// What no task is to run with any more, the node is not to have.
+    /// Emits `KeepFiles` when the set of files that live tasks use changes.
     fn tell_files(&mut self) {
         let live = self
             .runs
@@ -301,23 +294,22 @@ impl Worker {
         }
     }
 
-    /// Whoever tells this node something from now on is right, whatever it was
-    /// told before: there is a new leader.
+    /// Resets the generation for a new leader, so that its next assignment set is accepted.
     pub fn begin_term(&mut self) {
         self.generation = 0;
     }
 
-    /// The log index of what this node was last told.
+    /// Returns the log index of the last assignment set.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Everything that it has something of.
+    /// Returns all assignments that this node still tracks.
     pub fn assigned(&self) -> impl Iterator<Item = &Assigned> {
         self.runs.values().map(Run::assigned)
     }
 
-    /// The node is in no cluster any more: everything goes.
+    /// Removes all tasks because the node has left the cluster.
     pub fn leave(&mut self, at: Moment) {
         self.assign(at, AssignmentSet::default());
         self.generation = 0;
@@ -343,13 +335,13 @@ impl Worker {
         }
     }
 
-    /// No manager speaks of it any more.
+    /// Removes an assignment that is no longer in the leader's set.
     fn retire(&mut self, at: Moment, id: &AssignmentId) {
         let Some(run) = self.runs.get_mut(id) else {
             return;
         };
         if run.retire() {
-            // Else it would be back after a restart without managers.
+            // Persist this, or the task would return after a restart without managers.
             let record = NodeRecord::Assigned {
                 generation: self.generation,
                 assigned: Box::new(run.assigned().clone()),
@@ -359,7 +351,7 @@ impl Worker {
         self.drive(at, id);
     }
 
-    /// What the executor saw.
+    /// Handles an event from the executor.
     pub fn observe(&mut self, at: Moment, observation: Observation) {
         if let Observation::Used { task, usage } = observation {
             return self.used(at.now, &task, usage);
@@ -369,7 +361,7 @@ impl Worker {
             return;
         };
         if self.strays.contains(task) {
-            // Nothing of this is about the next attempt of that name.
+            // A stray's events must not be applied to a later attempt with the same id.
             if let Observation::Removed { task } = observation {
                 self.strays.remove(&task);
                 self.keep_fence(at, true);
@@ -378,8 +370,8 @@ impl Worker {
         }
         let Some((id, number)) = self.tasks.get(task).cloned() else {
             if !matches!(observation, Observation::Removed { .. }) {
-                // Nobody wants it: left over from a cluster that was left, or of
-                // what a damaged log does not tell any more.
+                // The container is unknown. It is left over from a former cluster, or its record
+                // was lost in a corrupt log.
                 let task = task.clone();
                 self.strays.insert(task.clone());
                 self.out.steps.push(Step::Remove { task });
@@ -390,14 +382,14 @@ impl Worker {
         if let Some(run) = self.runs.get_mut(&id) {
             run.observe(at, number, observation);
             if !run.has(number) {
-                // Else a task that fails for months would be remembered whole.
+                // Otherwise the index would grow without bound for a task that fails for months.
                 self.tasks.remove(&task);
             }
         }
         self.drive(at, &id);
     }
 
-    /// At start: as [`Worker::observe`], but nothing is driven yet.
+    /// Like [`Worker::observe`], but for startup: known tasks are not advanced yet.
     fn observe_found(&mut self, at: Moment, observation: Observation) {
         let known = observation.task().and_then(|task| self.tasks.get(task));
         let Some((id, number)) = known.cloned() else {
@@ -405,12 +397,12 @@ impl Worker {
         };
         if let Some(run) = self.runs.get_mut(&id) {
             run.observe(at, number, observation);
-            // The machine or the agent was away for a while: no more delay.
+            // The machine or agent was down for a while, so skip the restart delay.
             run.skip_delay(at.now);
         }
     }
 
-    /// Does what has come due.
+    /// Handles all expired timers.
     pub fn wake(&mut self, at: Moment) {
         self.keep_fence(at, false);
         self.keep_measuring(at.now);
@@ -426,7 +418,7 @@ impl Worker {
         self.out.steps.extend(self.locals.wake(at.now));
     }
 
-    /// When something comes due.
+    /// Returns when the next timer expires.
     pub fn due(&self) -> Option<Millis> {
         let runs = self.runs.values().filter_map(Run::due);
         let others = self.locals.due().into_iter().chain(self.fence_due());
@@ -434,17 +426,17 @@ impl Worker {
         runs.chain(others).min()
     }
 
-    /// What came of the calls since the last one.
+    /// Returns and clears the accumulated output.
     pub fn take(&mut self) -> Out {
         std::mem::take(&mut self.out)
     }
 
-    /// What is seen of an assignment.
+    /// Returns the observed state of an assignment.
     pub fn seen(&self, id: &AssignmentId) -> Option<&Seen> {
         self.runs.get(id).map(Run::seen)
     }
 
-    /// Moves one assignment on as far as it goes without the world.
+    /// Advances one assignment until it must wait for the executor or a timer.
     fn drive(&mut self, at: Moment, id: &AssignmentId) {
         let Some(run) = self.runs.get_mut(id) else {
             return;
@@ -460,15 +452,14 @@ impl Worker {
         self.settle(id);
     }
 
-    /// Erases what is beyond the slot's history.
+    /// Removes the slot's attempts beyond the history limit.
     fn trim(&mut self, slot: &(ServiceId, u64)) {
         let keep = usize::try_from(self.history_limit).unwrap_or(ATTEMPTS_MAX);
         let Some(ids) = self.slots.get(slot) else {
             return;
         };
         let mut kept = 0;
-        // What is to run counts first: after an update that was taken back it is
-        // older than what failed.
+        // Count live assignments first. After a rollback they are older than the failed ones.
         for is_live in [true, false] {
             for (_, id) in ids.iter().rev() {
                 let run = self.runs.get_mut(id);
@@ -479,7 +470,7 @@ impl Worker {
         }
     }
 
-    /// Notes what changed of a run, and lets it go when it is over.
+    /// Emits a run's changes and records, and drops the run once it is over.
     fn settle(&mut self, id: &AssignmentId) {
         let Some(run) = self.runs.get_mut(id) else {
             return;
@@ -491,7 +482,7 @@ impl Worker {
             self.drop_run(id);
             self.out.changed.insert(id.clone());
             self.out.records.push(NodeRecord::Dropped(id.clone()));
-            // An older set would bring it back.
+            // Persist the generation, or an older set could revive the assignment.
             self.out.records.push(self.told());
         } else if run.take_dirty() {
             let record = run.record();
@@ -499,7 +490,7 @@ impl Worker {
         }
     }
 
-    /// Nothing is known of it any more.
+    /// Drops a run and its index entries.
     fn drop_run(&mut self, id: &AssignmentId) {
         let Some(run) = self.runs.remove(id) else {
             return;
@@ -534,7 +525,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_assignment_brings_nothing_back_until_a_new_leader_speaks() {
+    fn an_older_generation_is_ignored_until_a_new_term_begins() {
         let at = Moment {
             now: Millis(0),
             wall: WallTime(1),
@@ -561,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_has_its_place_in_the_history_before_younger_ones_that_failed() {
+    fn history_keeps_the_live_task_before_newer_failed_ones() {
         let at = Moment {
             now: Millis(0),
             wall: WallTime(1),
@@ -590,7 +581,7 @@ mod tests {
             message: "No such image: new".into(),
         };
         worker.observe(at, rejected);
-        // The update is taken back.
+        // The update is rolled back.
         worker.assign(at, set(2, TaskState::Shutdown));
         assert!(worker.take().steps.contains(&Step::Remove { task }));
     }

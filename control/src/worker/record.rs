@@ -1,7 +1,6 @@
-//! What a node keeps of itself across restarts and power cuts.
+//! The records that a node persists across restarts and power loss.
 //!
-//! Written when an attempt is made and when one ends for good, never while
-//! something merely runs.
+//! They are written when an attempt is created or ends, never while a task just runs.
 
 use super::*;
 use crate::wire::Bulletin;
@@ -22,14 +21,14 @@ pub enum NodeRecord {
     Seen {
         assignment: AssignmentId,
         seen: Seen,
-        /// Attempts made so far, erased ones included.
+        /// Number of attempts so far, including removed ones.
         attempts: u32,
         /// Restarts that count against the policy.
         restarts: u32,
     },
     Dropped(AssignmentId),
-    /// What this node was last told of the cluster; the engine's to read, but for
-    /// whose tasks are measured.
+    /// The last bulletin from the leader. The engine reads it. The worker uses only its list of
+    /// measured services.
     Bulletin(Box<Bulletin>),
 }
 
@@ -90,7 +89,7 @@ impl Worker {
         }
     }
 
-    /// Everything, to replace a log that has grown.
+    /// Returns the records that describe the complete state, for log compaction.
     pub fn all_records(&self) -> Vec<NodeRecord> {
         let runs = self.runs.values().flat_map(|run| {
             let assigned = NodeRecord::Assigned {

@@ -1,28 +1,24 @@
-//! The restart policy of a service's task, with Docker's defaults.
-//!
-//! It does not know what a task is; it sees how one ended and when.
+//! The restart policy and crash backoff of service tasks, with Docker's defaults.
 
 use crate::model::*;
 
-/// Between the end of one attempt and the start of the next, unless the
-/// service says otherwise: Docker's.
+/// Docker's default delay between the end of one attempt and the start of the next.
 pub(super) const DELAY_NANOS: i64 = 5 * SECOND;
 
-/// An attempt that never came to run is not tried again sooner than this,
-/// whatever the policy's delay: it would spin. Doubled each time, up to
-/// [`UNSTARTED_MS_MAX`].
+/// Minimum delay after an attempt that never ran, regardless of the policy's delay, to avoid a busy
+/// loop. Doubles each time, up to [`UNSTARTED_MS_MAX`].
 const UNSTARTED_MS_MIN: u64 = 100;
 const UNSTARTED_MS_MAX: u64 = 30_000;
 
-/// An attempt that ends sooner has crashed at its start, in ms: Docker's value.
+/// An attempt that runs for less than this many ms counts as a crash. The value is Docker's.
 const CRASH_MS: u64 = 10_000;
-/// The least pause after each crash in a row, in ms; the last one repeats. A task
-/// that was killed a few times is still replaced at once.
+/// Minimum delay after each consecutive crash, in ms. The last value repeats. A task that is killed
+/// only a few times is still replaced immediately.
 const CRASH_PAUSES_MS: [u64; 8] = [0, 0, 0, 500, 2_000, 8_000, 30_000, 60_000];
 /// The least time between two starts of a task that keeps ending soon after
 /// [`CRASH_MS`], in ms. A restart writes about 200 kB, so this is 36 MB an hour.
 const CYCLE_MS: u64 = 20_000;
-/// Such short runs in a row that are restarted at once.
+/// Number of consecutive short runs that are restarted without this extra delay.
 const SHORT_RUNS_FREE: usize = 3;
 
 /// Slows a crash loop down, whatever the policy's delay, to spare the disk.
@@ -33,7 +29,7 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Counts an attempt that ran for so long, and returns the least pause, in ms.
+    /// Records an attempt that ran for `ran_ms`, and returns the minimum restart delay in ms.
     pub(super) fn pause_ms(&mut self, ran_ms: u64) -> u64 {
         if ran_ms < CRASH_MS {
             let pause_ms = CRASH_PAUSES_MS[self.crashes];
@@ -53,7 +49,8 @@ impl Backoff {
     }
 }
 
-/// Whether another attempt is made, `restarts` being when earlier ones were.
+/// Returns true if the policy allows another attempt. `restarts` holds the times of earlier
+/// restarts.
 pub(super) fn allows(
     policy: Option<&RestartPolicy>,
     ended: TaskState,
@@ -78,14 +75,14 @@ pub(super) fn allows(
     (counted as u64) < attempts_max
 }
 
-/// How long after its end an attempt is followed by the next.
+/// Returns the policy's delay between attempts, in nanoseconds.
 pub(super) fn delay_nanos(policy: Option<&RestartPolicy>) -> i64 {
     policy
         .and_then(|policy| policy.delay)
         .unwrap_or(DELAY_NANOS)
 }
 
-/// The least pause after the `failures`-th attempt in a row that never ran.
+/// Returns the minimum delay in ms after `failures` consecutive attempts that never ran.
 pub(super) fn unstarted_ms(failures: u32) -> u64 {
     let doubled = UNSTARTED_MS_MIN.saturating_mul(1 << failures.saturating_sub(1).min(16));
     doubled.min(UNSTARTED_MS_MAX)
@@ -105,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn condition_looks_at_how_it_ended() {
+    fn the_restart_condition_depends_on_the_final_state() {
         use RestartCondition::*;
         let table = [
             (None, TaskState::Failed, false),
@@ -153,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_that_never_ran_is_not_spun() {
+    fn attempts_that_never_ran_back_off_exponentially() {
         let pauses: Vec<u64> = (1..=12).map(unstarted_ms).collect();
         assert_eq!(pauses[..3], [100, 200, 400]);
         assert_eq!(pauses[11], UNSTARTED_MS_MAX);

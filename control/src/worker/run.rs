@@ -1,13 +1,11 @@
-//! One assignment on its node: attempt after attempt, each from accepted to
-//! its end.
+//! The state machine of one assignment on its node. It runs one attempt after another.
 //!
 //! ```text
 //! accepted ─Prepare─► preparing ─Prepared─► ready ─Start─► starting ─► running
 //!     └────────────────── shut down, or: ◄──────────────────┘            │
 //!                         rejected           complete, failed, shutdown ◄┘
 //! ```
-//! **Invariant:** states of an attempt only go forward, and only the latest
-//! attempt is alive.
+//! Invariant: an attempt's state only advances, and only the latest attempt is alive.
 
 mod stop;
 
@@ -18,16 +16,15 @@ use crate::model::*;
 use std::collections::BTreeSet;
 use stop::Told;
 
-/// From the moment that a task is led to no more until it is told to stop. By
-/// then every node has heard and leads elsewhere: news leave within 200 ms and
-/// reach some hundred nodes in four rounds of 100 ms, and a busy board's
-/// balancers take a moment to follow.
+/// Delay between removing a task from load balancing and stopping it, in ms. By then every node
+/// routes elsewhere: gossip updates leave within 200 ms and reach a few hundred nodes in four
+/// rounds of 100 ms, and a busy node needs a moment to update its load balancer.
 const LEAVING_MS: u64 = 1_000;
 
-/// Why a fenced task was stopped by its own node.
+/// Error text for a fenced task that its own node stopped.
 const ISOLATED: &str = "the leader is out of reach, and the service is fenced";
 
-/// Now, on both clocks: one to decide by, one for people to read.
+/// The current time: monotonic for decisions, and wall time for display.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Moment {
     pub now: Millis,
@@ -38,13 +35,13 @@ pub struct Moment {
 pub(super) struct Run {
     assigned: Assigned,
     seen: Seen,
-    /// Attempts made so far, erased ones included.
+    /// Number of attempts so far, including removed ones.
     attempts: u32,
     /// Restarts that count against the policy.
     restarts: Vec<Millis>,
-    /// The latest attempt is not started before.
+    /// The earliest start time of the latest attempt.
     start_at: Millis,
-    /// The next attempt is made then.
+    /// When to create the next attempt.
     next_at: Option<Millis>,
     /// Attempts in a row that never ran.
     unstarted: u32,
@@ -54,21 +51,21 @@ pub(super) struct Run {
     verdict: Option<&'static str>,
     is_stopping: bool,
     told: Told,
-    /// It is to go, and told to stop then.
+    /// When to send the stop, once the task is no longer desired.
     stop_at: Option<Millis>,
     /// Attempts whose `Remove` is under way.
     removing: BTreeSet<u32>,
     /// Its service is fenced.
     is_fenced: bool,
-    /// It is fenced, and the leader is out of reach: it may not run.
+    /// It is fenced and the leader is unreachable, so it may not run.
     is_isolated: bool,
-    /// It is fenced, and no leader has answered yet: it may not start.
+    /// It is fenced and may not start yet, for example because no leader has responded.
     is_barred: bool,
-    /// No manager speaks of it any more.
+    /// It is no longer in the leader's assignment set.
     is_retired: bool,
-    /// To be written.
+    /// The state must be persisted.
     is_dirty: bool,
-    /// To be told.
+    /// The state must be reported.
     is_changed: bool,
 }
 
@@ -83,34 +80,33 @@ impl Run {
         }
     }
 
-    /// Continues from a record.
+    /// Restores the state from a log record.
     pub(super) fn restore(&mut self, now: Millis, seen: Seen, attempts: u32, restarts: u32) {
         self.seen = seen;
         self.seen.forget_clock();
         self.attempts = attempts;
-        // When they were is on a clock that may be gone: the latest they can
-        // have been is now, which errs on the side of fewer restarts.
+        // The restart times were on a clock that may have been reset. Assume the latest possible
+        // time, now, which errs toward fewer restarts.
         self.restarts = vec![now; restarts as usize];
         if let Some(last) = self.seen.attempts.last_mut()
             && !is_terminal(last)
         {
-            // How far it came is for the executor to tell; preparing what is
-            // prepared does no harm.
+            // The executor reports how far the attempt got. Preparing it again is harmless.
             last.status.state = TaskState::Accepted;
             last.running_since = None;
         }
         self.skip_delay(now);
     }
 
-    /// What is due is due now, and what is to be waited for is over.
+    /// Cancels all delays, so that a pending start or restart is due now.
     pub(super) fn skip_delay(&mut self, now: Millis) {
         self.start_at = now;
         let is_over = self.seen.latest().is_some_and(is_terminal);
         self.next_at = (is_over && !self.seen.is_exhausted).then_some(now);
     }
 
-    /// Whether the leader is out of reach, which only a fenced one minds.
-    /// `is_barred`: it may go on, and not start.
+    /// Sets the fencing state, which affects only fenced tasks. An isolated task must stop. A
+    /// barred task may keep running but may not start.
     pub(super) fn isolate(&mut self, is_isolated: bool, is_barred: bool) {
         self.is_isolated = self.is_fenced && is_isolated;
         self.is_barred = self.is_fenced && is_barred;
@@ -118,7 +114,7 @@ impl Run {
     pub(super) fn is_fenced(&self) -> bool {
         self.is_fenced
     }
-    /// It is fenced, and meant to run, or has not ended yet.
+    /// Returns true if the task is fenced and either should run or has not ended yet.
     pub(super) fn needs_lease(&self) -> bool {
         let may_run = || self.seen.latest().is_some_and(|last| !is_terminal(last));
         self.is_fenced && (self.assigned.is_live() || may_run())
@@ -127,7 +123,7 @@ impl Run {
         self.assigned.desired == TaskState::Running && !self.is_isolated && !self.is_barred
     }
 
-    /// Only forward. Returns whether that is new.
+    /// Advances the desired state, never backward. Returns true if it changed.
     pub(super) fn want(&mut self, desired: TaskState) -> bool {
         if desired <= self.assigned.desired {
             return false;
@@ -136,13 +132,13 @@ impl Run {
         true
     }
 
-    /// Returns whether it was meant to stay until now.
+    /// Marks the run for removal. Returns true if the desired state changed.
     pub(super) fn retire(&mut self) -> bool {
         self.is_retired = true;
         self.want(TaskState::Remove)
     }
 
-    /// Goes on as far as it can without the world.
+    /// Advances the run until it must wait for the executor or a timer.
     pub(super) fn drive(&mut self, at: Moment, node: &NodeId, steps: &mut Vec<Step>) {
         self.press(at, steps);
         match self.assigned.desired {
@@ -151,7 +147,7 @@ impl Run {
                 self.drive_down(at, steps);
                 self.remove_all(steps);
             }
-            // A job's task that ended well: it stays to be read.
+            // A completed job task is kept, so that its result stays available.
             TaskState::Complete => {}
             _ => self.drive_up(at, node, steps),
         }
@@ -203,8 +199,8 @@ impl Run {
         }
     }
 
-    /// It takes too long. What is still being prepared is erased with the
-    /// slot's history.
+    /// Fails an attempt that exceeded its start timeout. One that is still preparing is removed
+    /// later, with the slot's history.
     fn give_up(&mut self, at: Moment) {
         let state = self.seen.state();
         if state == TaskState::Preparing {
@@ -226,17 +222,17 @@ impl Run {
             return;
         }
         if state < TaskState::Starting {
-            // There is nothing in it worth keeping.
+            // The container never ran, so there is nothing worth keeping.
             self.end(at, TaskState::Shutdown, "shutdown", String::new());
             if self.removing.insert(number) {
                 steps.push(Step::Remove { task });
             }
         } else if !self.is_stopping {
-            // Who has no address on the cluster's networks is led to by nobody.
+            // A task without an address on a cluster network receives no load-balanced traffic.
             let is_led_to = state == TaskState::Running && !self.assigned.addresses.is_empty();
             let leaving = if is_led_to { LEAVING_MS } else { 0 };
             let stop_at = *self.stop_at.get_or_insert_with(|| {
-                // The others are to know at once, not when it has ended.
+                // Notify other nodes now, not only when the task has ended.
                 self.is_changed = true;
                 at.now.plus(leaving)
             });
@@ -255,8 +251,8 @@ impl Run {
         }
     }
 
-    /// Erases what is beyond `keep`, `kept` younger attempts of the slot being
-    /// counted already. Returns the count with its own.
+    /// Removes attempts beyond the history limit `keep`. `kept` is the number of the slot's
+    /// attempts already counted. Returns that count plus this run's kept attempts.
     pub(super) fn trim(&mut self, kept: usize, keep: usize, steps: &mut Vec<Step>) -> usize {
         let mut kept = kept;
         let last = self.seen.latest().map(|attempt| attempt.number);
@@ -273,7 +269,7 @@ impl Run {
         kept
     }
 
-    /// Takes in what was seen of one attempt.
+    /// Applies an executor event to attempt `number`.
     pub(super) fn observe(&mut self, at: Moment, number: u32, observation: Observation) {
         if let Observation::Removed { .. } = observation {
             return self.removed(at, number);
@@ -325,7 +321,7 @@ impl Run {
             } => self.exited(at, code, oom, &message),
             Observation::Lost { .. } => {
                 let err = WENT_DOWN.to_owned();
-                // Not its own doing: it does not count.
+                // The task did not cause this, so it does not count against the restart policy.
                 let counted = std::mem::take(&mut self.restarts);
                 self.end(at, TaskState::Failed, "started", err);
                 self.restarts = counted;
@@ -366,7 +362,7 @@ impl Run {
             return self.end(at, TaskState::Shutdown, "shutdown", String::new());
         }
         if self.verdict == Some(ISOLATED) {
-            // Not its own doing: it goes on when the leader answers.
+            // The task did not cause this. It restarts when the leader responds.
             let counted = self.restarts.clone();
             let err = format!("task: {ISOLATED}");
             self.end(at, TaskState::Shutdown, "shutdown", err);
@@ -399,7 +395,7 @@ impl Run {
             self.mark();
             return;
         }
-        // Somebody took the container away.
+        // The container was removed externally.
         let last = self.seen.latest().filter(|last| last.number == number);
         if let Some(last) = last.filter(|last| !is_terminal(last)) {
             let container = last.status.container.as_ref();
@@ -415,7 +411,7 @@ impl Run {
         }
     }
 
-    /// Makes the next attempt.
+    /// Creates the next attempt.
     fn begin(&mut self, at: Moment) {
         self.attempts += 1;
         self.next_at = None;
@@ -438,7 +434,7 @@ impl Run {
         self.mark();
     }
 
-    /// The latest attempt is over; decides whether there is a next one.
+    /// Ends the latest attempt, and schedules the next one if the restart policy allows it.
     fn end(&mut self, at: Moment, state: TaskState, message: &str, err: String) {
         let Some(last) = self.seen.attempts.last_mut() else {
             return;
@@ -471,7 +467,7 @@ impl Run {
         self.restarts.push(at.now);
         self.forget_old_restarts(at.now);
         if let Some(ran_ms) = ran_ms {
-            // Prepared at once, so that preparing overlaps with the delay.
+            // Prepare immediately, so that preparation overlaps with the delay.
             self.next_at = Some(at.now);
             self.start_at = due.max(at.now.plus(self.backoff.pause_ms(ran_ms)));
         } else {
@@ -482,7 +478,8 @@ impl Run {
         }
     }
 
-    /// Without a limit of attempts nobody counts them.
+    /// Drops restart times that no longer count: all if there is no attempt limit, else those
+    /// outside the window.
     fn forget_old_restarts(&mut self, now: Millis) {
         let policy = self.assigned.task.restart_policy.as_ref();
         let limit = policy.and_then(|policy| policy.max_attempts).unwrap_or(0);
@@ -495,7 +492,7 @@ impl Run {
         }
     }
 
-    /// Only forward.
+    /// Advances the latest attempt's state, never backward.
     fn become_state(&mut self, at: Moment, state: TaskState, message: &str) {
         let Some(last) = self.seen.attempts.last_mut() else {
             return;
@@ -524,7 +521,7 @@ impl Run {
         self.is_changed = true;
     }
 
-    /// When something comes due.
+    /// Returns when the next timer expires.
     pub(super) fn due(&self) -> Option<Millis> {
         let last = self.seen.latest()?;
         if let Some(late_at) = self.late_at() {
@@ -540,7 +537,7 @@ impl Run {
         waits.then_some(self.start_at).or(self.limit.due())
     }
 
-    /// Nothing of it is left, and nobody asks about it.
+    /// Returns true if the run is retired and all its attempts have been removed.
     pub(super) fn is_over(&self) -> bool {
         self.is_retired && self.seen.attempts.is_empty()
     }
@@ -561,7 +558,7 @@ impl Run {
         }
     }
 
-    /// Whether an attempt is not erased yet.
+    /// Returns true if the attempt has not been removed yet.
     pub(super) fn has(&self, attempt: u32) -> bool {
         self.seen.attempts.iter().any(|of| of.number == attempt)
     }
@@ -584,7 +581,7 @@ fn is_terminal(attempt: &Attempt) -> bool {
 mod tests {
     use super::*;
 
-    /// When a running task is told to stop that is wanted no more from 10 s on.
+    /// Returns when `Stop` is issued for a running task that is shut down at 10 s.
     fn stopped_at(addresses: Vec<Address>) -> Option<Millis> {
         let at = |now| Moment {
             now: Millis(now),
@@ -618,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_led_to_is_stopped_when_the_others_lead_elsewhere() {
+    fn a_load_balanced_task_is_stopped_only_after_the_drain_delay() {
         assert_eq!(stopped_at(Vec::new()), Some(Millis(10_000)));
         let address = Address {
             network: "front".into(),
@@ -630,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_too_long_has_failed() {
+    fn a_task_that_exceeds_the_start_timeout_fails() {
         let at = |now| Moment {
             now: Millis(now),
             wall: WallTime(1),
@@ -651,7 +648,7 @@ mod tests {
             first.status.err,
             "task: not up within its skep.start-timeout"
         );
-        // The next one starts, and never gets healthy.
+        // The next attempt starts but never becomes healthy.
         let next = run.due().unwrap();
         run.drive(at(next.0), &node, &mut steps);
         for state in [TaskState::Ready, TaskState::Starting] {

@@ -1,4 +1,4 @@
-//! An OCI layout's folder, as the archive that a node loads.
+//! Converts an OCI layout directory into an archive that a node can load.
 
 use super::load::name_of;
 use crate::{
@@ -14,17 +14,18 @@ use std::{
 const INDEX: &str = "index.json";
 const BLOBS: &str = "blobs/sha256";
 
-/// A layout's folder whose index reads.
+/// An OCI layout directory with a valid index.
 pub struct Layout {
     index: Vec<u8>,
     blobs: fs::ReadDir,
 }
 
 impl Layout {
-    /// Images that it names by a tag alone get the folder's name before that.
+    /// Opens a layout. Images that it names only by a tag get the directory's name as their
+    /// repository.
     ///
     /// # Errors
-    /// The folder is no layout.
+    /// The directory is not an OCI layout.
     pub fn open(folder: &Path) -> Result<Self> {
         let absent = |what: &str, e: io::Error| {
             let folder = folder.display();
@@ -51,10 +52,10 @@ impl Layout {
         })
     }
 
-    /// Writes it as a tar.
+    /// Writes the layout as a tar archive.
     ///
     /// # Errors
-    /// A blob cannot be read, or `to` takes no more.
+    /// A blob cannot be read, or writing to `to` fails.
     pub fn pack(self, to: impl Write) -> Result<()> {
         let mut tar = tar::Builder::new(to);
         let mut add = |name: &Path, size: u64, content: &mut dyn Read| {

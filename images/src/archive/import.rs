@@ -1,5 +1,5 @@
-//! A tar becomes a layer, and that an image: a root file system's of its own, a
-//! container's changes on the layers of the container's image.
+//! Creates an image from a tar stream. `import` turns a root file system into a single-layer image.
+//! `commit` adds a container's changes on top of its image's layers.
 
 use crate::{
     archive::load::{gather, layer_type, write_document},
@@ -20,7 +20,7 @@ use std::{
     time::SystemTime,
 };
 
-/// The comment Docker gives where the caller has none.
+/// Docker's default comment for an import.
 const COMMENT: &str = "Imported from -";
 
 pub(crate) fn import(
@@ -28,7 +28,7 @@ pub(crate) fn import(
     from: &mut dyn Read,
     options: &ImportOptions,
 ) -> Result<Digest> {
-    // What is cheap to refuse is refused before the tar is read.
+    // Do the cheap validation before reading the tar.
     let name = new_name(options)?;
     let config = described(options)?;
     let mut from = as_layer(from, inner.limits)?;
@@ -78,8 +78,7 @@ fn new_name(options: &ImportOptions) -> Result<Option<Reference>> {
     }
 }
 
-/// Puts a layer on others, of which `config` knows already, and makes an image of
-/// them all.
+/// Adds a layer on top of `layers`, which `config` already lists, and stores the resulting image.
 fn add(
     inner: &Arc<Inner>,
     mut lease: Lease,
@@ -101,7 +100,7 @@ fn add(
     lease.ensure(place, &mut |_| {})?;
     layers.push(Descriptor::new("", layer.digest, layer.size));
     for layer in &mut layers {
-        // Docker's manifests have words of their own for it.
+        // Docker manifests use different media types, so set the OCI ones.
         layer.media_type = layer_type(inner.blobs.compression(&layer.digest)?).into();
     }
     let bytes = serde_json::to_vec(&config).map_err(|e| Error::internal(e.to_string()))?;
@@ -127,7 +126,7 @@ fn add(
     Ok(stored.digest)
 }
 
-/// An import's config but for its layer.
+/// Builds the config of an imported image, without its layer.
 fn described(options: &ImportOptions) -> Result<ImageConfig> {
     let platform = options
         .platform
@@ -157,7 +156,8 @@ fn described(options: &ImportOptions) -> Result<ImageConfig> {
     Ok(config)
 }
 
-/// A commit's, made of that of the image below and of what the container was like.
+/// Builds the config of a committed image from the parent image's config and the container's
+/// settings.
 fn continued(
     below: ImageConfig,
     config: ContainerDefaults,
@@ -180,7 +180,7 @@ fn continued(
         config,
         ..below
     };
-    // Steps are matched with layers from the first on: none may lack its own.
+    // History steps are matched to layers in order, so every layer needs one.
     let history = &mut image.history;
     let told = history.iter().filter(|step| !step.empty_layer).count();
     let untold = image.rootfs.diff_ids.len().saturating_sub(told);
@@ -191,7 +191,7 @@ fn continued(
 }
 
 fn uncompressed_digest(inner: &Inner, blob: &Digest) -> Result<Digest> {
-    // Cards are slow: what is plain is not read again.
+    // The digest of an uncompressed blob is already known, which saves a slow disk read.
     if inner.blobs.compression(blob)? == Compression::Plain {
         return Ok(*blob);
     }
@@ -200,7 +200,7 @@ fn uncompressed_digest(inner: &Inner, blob: &Digest) -> Result<Digest> {
     Ok(bytes.finish().0)
 }
 
-/// RFC 3339 with nanoseconds, as Docker writes it.
+/// Returns the current time in RFC 3339 with nanoseconds, as Docker writes it.
 fn timestamp() -> String {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)

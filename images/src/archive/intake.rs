@@ -1,6 +1,6 @@
-//! The files of an archive become blobs under their digests, and a
-//! list says which path had which. Order does not matter, memory is constant,
-//! and a file named by a digest must have it.
+//! Stores the files of an archive as blobs under their digests, and records which path maps to
+//! which blob. File order does not matter, and content is streamed in constant memory. A file named
+//! after a digest must match it.
 
 use crate::{
     compression::Decoder,
@@ -14,25 +14,26 @@ use crate::{
 };
 use std::{collections::BTreeMap, io::Read};
 
-/// Links followed to find one file: old Docker chains none of them.
+/// Maximum number of links followed to find one file. Archives of old Docker versions never chain
+/// links.
 const LINKS_MAX: usize = 8;
 const BLOB_FOLDER: &str = "blobs/sha256/";
 
-/// Where the files of an archive are now.
+/// Maps the paths of an archive to the stored blobs.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
     files: BTreeMap<String, Stored>,
-    /// Link → path it leads to, both from the archive's root.
+    /// Link path → target path, both relative to the archive's root.
     links: BTreeMap<String, String>,
 }
 
 impl Contents {
-    /// Says where a file is, to whoever asks for it by its path.
+    /// Records the blob for a path.
     pub(crate) fn put(&mut self, path: &str, stored: Stored) {
         self.files.insert(path.into(), stored);
     }
 
-    /// The file at a path, through links.
+    /// Returns the blob at a path, following links.
     pub(crate) fn find(&self, path: &str) -> Option<Stored> {
         let mut path = normal(path.as_bytes()).ok()?;
         for _ in 0..LINKS_MAX {
@@ -44,14 +45,14 @@ impl Contents {
         None
     }
 
-    /// The same, or Docker's words for a file that is not there.
+    /// Like `find`, but returns Docker's error for a missing file.
     pub(crate) fn get(&self, path: &str) -> Result<Stored> {
         self.find(path)
             .ok_or_else(|| Error::invalid(format!("open {path}: no such file or directory")))
     }
 }
 
-/// Reads a tar, packed or not, to its end.
+/// Reads a tar stream, compressed or not, to its end and stores its files.
 pub(crate) fn from_stream(
     inner: &Inner,
     lease: &mut Lease,
@@ -72,7 +73,7 @@ pub(crate) fn from_stream(
         let path = normal(&member.name)?;
         if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
             let promised = promised(&path)?;
-            // What is here already is only compared.
+            // An existing blob is only verified, so it needs no space.
             let is_new = promised.is_none_or(|digest| inner.blobs.size(&digest).is_none());
             if is_new && !inner.has_room(member.size) {
                 inner.check_room(member.size, 0)?;
@@ -100,7 +101,7 @@ pub(crate) fn from_stream(
     Ok(contents)
 }
 
-/// The digest a path promises for its content, if it is a blob's.
+/// Returns the digest that a path under `blobs/sha256/` claims for its content.
 fn promised(path: &str) -> Result<Option<Digest>> {
     match path.strip_prefix(BLOB_FOLDER) {
         Some(hex) => Digest::from_hex(hex).map(Some),
@@ -108,7 +109,7 @@ fn promised(path: &str) -> Result<Option<Digest>> {
     }
 }
 
-/// A cleaned path as text.
+/// Returns the normalized path as a string.
 fn normal(path: &[u8]) -> Result<String> {
     let components = clean(path)?;
     String::from_utf8(components.join(&b'/')).map_err(|_| Error::invalid("its name is not UTF-8"))

@@ -1,25 +1,25 @@
-//! How a task is stopped: told, told again when it is late, and then given up.
+//! Stops a task: sends `Stop`, repeats it if the task is overdue, and then gives up.
 //!
-//! A process that was killed and is stuck in the kernel (a dead NFS server does
-//! that) runs no more, and ends nobody knows when. What comes after it in its
-//! slot does not wait for that, as in Swarm; only a fenced service does.
+//! A killed process that is stuck in the kernel, for example on a dead NFS server, no longer runs
+//! but may take indefinitely to exit. As in Swarm, its successor does not wait for it, unless the
+//! service is fenced.
 
 use super::*;
 
-/// Grace between stop signal and kill unless the service says: Docker's.
+/// Docker's default grace period between the stop signal and the kill.
 const GRACE_NANOS: i64 = 10 * SECOND;
 
-/// How much longer than its grace a task may take, in milliseconds: a kill may
-/// take ten seconds, and a busy board has the same again, and more.
+/// Time allowed beyond the grace period, in milliseconds. A kill may take ten seconds, and a busy
+/// node needs at least as much again.
 const LATE_MS: u64 = 30_000;
 
-/// So often a task is told to stop before it is given up.
+/// Number of `Stop` steps before giving up on a task.
 const TOLD_MAX: u32 = 2;
 
-/// Docker's exit code of what was killed.
+/// Docker's exit code for a killed process.
 const KILLED: i64 = 137;
 
-/// What the latest attempt was told.
+/// The number of `Stop` steps sent for the latest attempt, and the last one's deadline.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     times: u32,
@@ -27,7 +27,7 @@ pub(super) struct Told {
 }
 
 impl Run {
-    /// The latest attempt is told to stop.
+    /// Returns the `Stop` step for the latest attempt and sets its deadline.
     pub(super) fn stop(&mut self, now: Millis, task: TaskId) -> Step {
         let container = &self.assigned.task.container_spec;
         let grace = container.stop_grace_period.unwrap_or(GRACE_NANOS);
@@ -42,13 +42,13 @@ impl Run {
         Step::Stop { task, grace_ms }
     }
 
-    /// When it is late, if it was told to stop and has not.
+    /// Returns the stop deadline if the attempt is still stopping.
     pub(super) fn late_at(&self) -> Option<Millis> {
         let last = self.seen.latest()?;
         (self.is_stopping && !is_terminal(last)).then_some(self.told.late_at)
     }
 
-    /// Does something about one that is late.
+    /// Repeats the stop of an overdue task, or gives up on it.
     pub(super) fn press(&mut self, at: Moment, steps: &mut Vec<Step>) {
         if self.late_at().is_none_or(|late_at| late_at > at.now) {
             return;
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_stop_is_given_up_unless_it_is_fenced() {
+    fn a_stuck_task_is_abandoned_unless_it_is_fenced() {
         for (fence, times) in [("false", 2), ("true", 5)] {
             let at = |now| Moment {
                 now,
