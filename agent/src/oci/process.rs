@@ -1,4 +1,4 @@
-//! The process: what runs, as whom, with which environment and limits.
+//! Builds the `process` object of the runtime spec: command, user, environment and limits.
 
 use super::capabilities::Capabilities;
 use super::user::Identity;
@@ -6,14 +6,14 @@ use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use skep_control::model::{Config, HostConfig, Ulimit};
 
-/// Where programs are looked for when nobody says.
+/// The default `PATH`.
 pub(crate) const DEFAULT_PATH: &str =
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The init's place in a container that has `--init`.
+/// The path of the init binary in a container started with `--init`.
 pub(super) const INIT_PATH: &str = "/sbin/docker-init";
 
-/// The command line: entrypoint, then command.
+/// Returns the command line: the entrypoint followed by the command.
 pub(super) fn args(config: &Config, init: bool) -> Result<Vec<String>> {
     let words = |argv: &Option<skep_control::model::Argv>| {
         argv.as_ref().map(|a| a.0.clone()).unwrap_or_default()
@@ -29,7 +29,7 @@ pub(super) fn args(config: &Config, init: bool) -> Result<Vec<String>> {
     Ok(args)
 }
 
-/// Sets `variables` over `base`: a `K=V` replaces in place, a bare `K` removes.
+/// Applies `variables` to `base`. `K=V` replaces a variable in place, and a bare `K` removes it.
 pub(super) fn overlay_env(base: Vec<String>, variables: &[String]) -> Vec<String> {
     let key = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
     let mut env = base;
@@ -46,7 +46,7 @@ pub(super) fn overlay_env(base: Vec<String>, variables: &[String]) -> Vec<String
     env
 }
 
-/// The environment, in the order that dockerd gives it.
+/// Returns the environment, in the same order as dockerd.
 pub(super) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
     let mut base = vec![DEFAULT_PATH.to_owned(), format!("HOSTNAME={hostname}")];
     if config.tty {
@@ -60,9 +60,11 @@ pub(super) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
     env
 }
 
-/// The capability sets of the spec. A process that has to install its filter
-/// without "no new privileges" needs CAP_SYS_ADMIN for that one call: it gets
-/// it in the permitted and effective sets and loses it before it executes.
+/// Returns the capability sets of the spec.
+///
+/// Installing a seccomp filter without `no_new_privs` requires CAP_SYS_ADMIN. With `lend_admin`,
+/// the process gets it in the permitted and effective sets for that call, and drops it before
+/// `exec`.
 pub(super) fn capability_sets(capabilities: Capabilities, lend_admin: bool) -> Value {
     let lent = if lend_admin {
         capabilities.with(Capabilities::SYS_ADMIN)
@@ -78,7 +80,8 @@ pub(super) fn capability_sets(capabilities: Capabilities, lend_admin: bool) -> V
     })
 }
 
-/// Docker's names are the kernel's, lower case and without the prefix.
+/// Converts ulimits to the spec's rlimits. Docker's names are the kernel's, in lower case and
+/// without `RLIMIT_`.
 pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>> {
     const KNOWN: [&str; 16] = [
         "core",
@@ -105,7 +108,7 @@ pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>> {
                 limit.name
             )));
         }
-        // -1 is unlimited on both sides.
+        // Docker's -1 (unlimited) casts to `RLIM_INFINITY`.
         Ok(json!({
             "type": format!("RLIMIT_{}", limit.name.to_ascii_uppercase()),
             "hard": limit.hard as u64,
@@ -115,7 +118,7 @@ pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>> {
     ulimits.iter().map(rlimit).collect()
 }
 
-/// What every process of the container has in common.
+/// The settings that every process in the container has.
 pub(super) struct Common<'a> {
     pub(super) args: &'a [String],
     pub(super) env: &'a [String],
@@ -128,7 +131,7 @@ pub(super) struct Common<'a> {
 }
 
 impl Common<'_> {
-    /// The `process` object of the runtime spec.
+    /// Returns the `process` object of the runtime spec.
     pub(super) fn spec(&self, host: &HostConfig) -> Result<Value> {
         let cwd = if self.working_dir.is_empty() {
             "/"
@@ -153,25 +156,25 @@ impl Common<'_> {
     }
 }
 
-/// A command to run in a container that runs already.
+/// An exec: a command to run in an already running container.
 #[derive(Clone, Debug)]
 pub(crate) struct Tenant<'a> {
     pub(crate) args: &'a [String],
     pub(crate) env: &'a [String],
     pub(crate) tty: bool,
-    /// Empty: the container's.
+    /// If empty, the container's working directory is used.
     pub(crate) working_dir: &'a str,
-    /// Empty: the container's.
+    /// If empty, the container's user is used.
     pub(crate) user: &'a str,
     /// The container's `--group-add`.
     pub(crate) group_add: &'a [String],
     pub(crate) privileged: bool,
-    /// What `privileged` gives.
+    /// The capabilities granted if `privileged` is set.
     pub(crate) available: Capabilities,
 }
 
-/// The `process` object of an exec, from the container's own `spec`, and who
-/// it is and what it keeps.
+/// Derives an exec's `process` object from the container's `spec`. Also returns the exec's user and
+/// the capabilities that it keeps.
 pub(crate) fn tenant_process(
     spec: &Value,
     tenant: &Tenant<'_>,
@@ -193,8 +196,8 @@ pub(crate) fn tenant_process(
     };
     let mut env = strings(init.get("env"));
     if !tenant.user.is_empty() {
-        // The container user's own home is what was filled in for him; any
-        // other was asked for, and holds for whoever comes.
+        // A `HOME` equal to the container user's home directory was set by default. Any other value
+        // was set explicitly and also applies to other users.
         let init = init_identity(init).uid.to_string();
         let filled_in = super::user::resolve(&init, &[], passwd, group)?.home;
         let is_asked_for = env
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn entrypoint_and_command_join_behind_the_init() {
+    fn args_are_init_then_entrypoint_then_command() {
         let config = Config {
             entrypoint: Some(Argv(strings(&["/entry"]))),
             cmd: Some(Argv(strings(&["a", "b"]))),
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_has_dockers_order_and_overrides() {
+    fn environment_follows_docker_order_and_overrides() {
         let config = Config {
             tty: true,
             env: strings(&["PATH=/opt", "A=1", "TERM", "A=2"]),
@@ -330,7 +333,7 @@ mod tests {
             process["env"].as_array().unwrap().contains(&wanted)
         };
         assert!(has_home(&process, "/root"), "{process}");
-        // Not the container user's own: the user of skep asked for it.
+        // `HOME` differs from the container user's home, so it counts as explicit.
         let (process, ..) = tenant_process(&spec, &tenant, "", "").unwrap();
         assert!(has_home(&process, "/srv"), "{process}");
     }

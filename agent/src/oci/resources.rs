@@ -1,15 +1,15 @@
-//! Limits: Docker's numbers as cgroup settings, as far as this kernel has the
-//! controllers.
+//! Translates Docker's resource limits into cgroup settings, for the controllers that this kernel
+//! has.
 
 use super::{Device, Facts};
 use crate::error::{Error, Result};
 use serde_json::{Map, Value, json};
 use skep_control::model::HostConfig;
 
-/// Microseconds of the CFS period that `--cpus` is spread over.
+/// The CFS period used for `--cpus`, in microseconds.
 const CPU_PERIOD: i64 = 100_000;
 
-/// The `resources` object and what had to be left out.
+/// Returns the `resources` object, and a warning for each discarded limit.
 pub(super) fn resources(host: &HostConfig, facts: &Facts) -> Result<(Value, Vec<String>)> {
     let machine = &facts.machine;
     let mut warnings = Vec::new();
@@ -35,20 +35,20 @@ pub(super) fn resources(host: &HostConfig, facts: &Facts) -> Result<(Value, Vec<
         "memory limit capabilities",
         "Limitation",
     ) {
-        // Only who asked for a swap limit is told that there is none.
+        // Warn about missing swap support only if a swap limit was set explicitly.
         missing(
             machine.swap,
             host.memory_swap != 0,
             "swap limit capabilities",
             "Swap limit",
         );
-        // Version 2 has a limit of its own for swap, which the shim sets.
+        // cgroup v2 has a separate swap limit, which the shim sets.
         let swap = swap_limit(host).filter(|_| machine.swap && !machine.cgroup_v2);
         all.insert("memory".to_owned(), memory(host, swap, machine.cgroup_v2));
     }
     let asked = host.pids_limit.is_some_and(|limit| limit > 0);
     if missing(machine.pids, asked, "pids limit capabilities", "PIDs limit") {
-        // Making a container takes two processes; the shim sets a limit of one.
+        // Creating a container needs two processes. The shim applies a limit of one itself.
         let limit = host.pids_limit.map(|limit| limit.max(2));
         all.insert("pids".to_owned(), json!({"limit": limit}));
     }
@@ -59,7 +59,8 @@ pub(super) fn resources(host: &HostConfig, facts: &Facts) -> Result<(Value, Vec<
     Ok((Value::Object(all), warnings))
 }
 
-/// Docker's: twice the memory when not said, -1 for no limit.
+/// Returns the limit for memory plus swap. As in Docker, the default is twice the memory limit, and
+/// -1 means unlimited.
 pub(super) fn swap_limit(host: &HostConfig) -> Option<i64> {
     match host.memory_swap {
         0 if host.memory > 0 => Some(host.memory.saturating_mul(2)),
@@ -88,7 +89,7 @@ fn memory(host: &HostConfig, swap: Option<i64>, v2: bool) -> Value {
     Value::Object(memory)
 }
 
-/// Microseconds: the period and how much of it; `--cpus` goes before both.
+/// Returns the CFS period and quota in microseconds. `--cpus` overrides both.
 pub(super) fn cpu_quota(host: &HostConfig) -> (i64, i64) {
     if host.nano_cpus > 0 {
         (CPU_PERIOD, host.nano_cpus / (1_000_000_000 / CPU_PERIOD))
@@ -128,8 +129,8 @@ fn cpu(
     cpu
 }
 
-/// Docker's: nothing but making nodes, the harmless ones, terminals, and what
-/// was asked for.
+/// Returns Docker's device rules: deny everything except `mknod`, the harmless default devices,
+/// terminals and the requested devices.
 fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
     if host.privileged {
         return Ok(vec![json!({"allow": true, "access": "rwm"})]);
@@ -170,7 +171,7 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
     Ok(rules)
 }
 
-/// `c 42:* rmw`.
+/// Parses a device cgroup rule such as `c 42:* rmw`.
 fn parse_rule(text: &str) -> Result<Value> {
     let wrong = || Error::invalid(format!("invalid device cgroup rule format: '{text}'"));
     let mut words = text.split_whitespace();

@@ -1,4 +1,4 @@
-//! The runtime spec, put together.
+//! Assembles the OCI runtime spec.
 
 use super::capabilities::Capabilities;
 use super::process::Common;
@@ -8,21 +8,21 @@ use serde_json::{Map, Value, json};
 use skep_control::model::HostConfig;
 use std::path::Path;
 
-/// What `--security-opt` said.
+/// The parsed `--security-opt` options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Security {
     no_new_privileges: bool,
-    /// `unconfined`, a profile's text or `file`; `None` is Docker's default.
+    /// `unconfined`, a profile's JSON text or a file name. `None` selects Docker's default.
     seccomp: Option<String>,
     writable_cgroups: Option<bool>,
     warnings: Vec<String>,
 }
 
-/// Everything that makes the container's first process.
+/// Builds the runtime spec and everything else needed to start the container's init process.
 ///
 /// # Errors
-/// What the user wrote and cannot be meant: an unknown user, capability,
-/// ulimit, propagation, device rule, security option or profile.
+/// Fails on an invalid user, capability, ulimit, propagation mode, device rule, security option or
+/// seccomp profile.
 pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
     let (config, host) = (&inputs.create.config, &inputs.create.host);
     let security = security(&host.security_opt)?;
@@ -36,7 +36,7 @@ pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
     let mut warnings = security.warnings;
     let capabilities = without_nodes(capabilities, host, facts, &mut warnings);
     let filter = filter(inputs, security.seccomp, capabilities, facts, &mut warnings)?;
-    // As in Docker, an init is only for a PID namespace of the container's own.
+    // As in Docker, the init is only used if the container has its own PID namespace.
     let init = host.init == Some(true) && host.pid_mode.is_empty();
     let (hostname, domainname) = names(inputs);
     let args = process::args(config, init)?;
@@ -84,8 +84,8 @@ pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
     })
 }
 
-/// Where the kernel holds no device rules, whoever may make nodes can read and
-/// write the host's disks: only who asks for that may.
+/// Drops CAP_MKNOD if the kernel cannot enforce device rules, unless it was requested explicitly.
+/// Otherwise the container could create device nodes and access the host's disks.
 fn without_nodes(
     chosen: Capabilities,
     host: &HostConfig,
@@ -107,7 +107,7 @@ fn without_nodes(
     chosen.without(Capabilities::MKNOD)
 }
 
-/// The container's names; a container is named by its id when by nothing else.
+/// Returns the hostname and domain name. The hostname defaults to the short container ID.
 fn names(inputs: &Inputs) -> (String, String) {
     let config = &inputs.create.config;
     let hostname = if config.hostname.is_empty() {
@@ -147,8 +147,8 @@ pub(crate) fn check_security(options: &[String]) -> Result<Vec<String>> {
     security(options).map(|security| security.warnings)
 }
 
-/// `no-new-privileges`, `seccomp=…`, `apparmor=…`, `label=…`; `:` for `=` as
-/// older clients write it.
+/// Parses options such as `no-new-privileges`, `seccomp=…`, `apparmor=…` and `label=…`. Also
+/// accepts `:` instead of `=`, as older clients send it.
 fn security(options: &[String]) -> Result<Security> {
     let mut security = Security::default();
     for option in options {
@@ -198,7 +198,7 @@ fn linux(inputs: &Inputs, facts: &Facts, resources: Value) -> Result<Value> {
             None => default.iter().map(|p| (*p).to_owned()).collect(),
         }
     };
-    // There the host's own node is; its rule stays.
+    // Create no device node under a bind, which has the host's node. Its cgroup rule stays.
     let binds = || inputs.mounts.iter().filter(|bind| !bind.covers_runtime());
     let is_bound = |path: &Path| binds().any(|bind| path.starts_with(&bind.target));
     let devices: Vec<Value> = facts
@@ -238,7 +238,7 @@ fn namespaces(inputs: &Inputs, facts: &Facts) -> Result<Vec<Value>> {
     }
     list.extend(shared("pid", &host.pid_mode, inputs.pid.as_deref())?);
     list.extend(shared("ipc", &host.ipc_mode, inputs.ipc.as_deref())?);
-    // Docker's default: private where the hierarchy is one, the host's on v1.
+    // Docker's default is a private namespace on cgroup v2, and the host's on v1.
     let private = match host.cgroupns_mode.as_str() {
         "private" => true,
         "host" => false,
@@ -265,8 +265,8 @@ fn shared(kind: &str, mode: &str, path: Option<&Path>) -> Result<Option<Value>> 
     Ok(Some(json!({"type": kind, "path": path})))
 }
 
-/// The user's, over the two that make binding low ports and `ping` work
-/// without capabilities.
+/// Returns the user's sysctls, applied over two defaults that allow binding low ports and using
+/// `ping` without capabilities.
 fn sysctls(inputs: &Inputs, host: &HostConfig) -> Map<String, Value> {
     let mut all = Map::new();
     if inputs.network != Namespace::Host && !host.network_mode.starts_with("container:") {
@@ -282,8 +282,9 @@ fn sysctls(inputs: &Inputs, host: &HostConfig) -> Map<String, Value> {
     all
 }
 
-/// Never `shared`: the shim's copy of the host's mount does that, and binds that were
-/// peers here would pass it on to each other, and so onto the host.
+/// Returns the root file system's propagation. It is never `shared`, because the shim's copy of the
+/// host mount provides the sharing. Binds in one peer group here would propagate mounts to each
+/// other, and so to the host.
 fn propagation(inputs: &Inputs) -> &'static str {
     let follows = |bind: &BindMount| bind.is_shared() || bind.propagation.ends_with("slave");
     match inputs.mounts.iter().any(follows) {
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn without_device_rules_only_who_asks_may_make_nodes() {
+    fn without_device_rules_mknod_must_be_requested_explicitly() {
         let mut facts = facts();
         facts.machine.devices = false;
         let mut inputs = inputs();
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_privileged_one_is_not() {
+    fn privileged_container_is_unconfined() {
         let mut inputs = inputs();
         inputs.create.host.privileged = true;
         inputs.create.host.pid_mode = "host".to_owned();
@@ -389,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn security_options_are_dockers() {
+    fn parses_docker_security_options() {
         let of = |options: &[&str]| {
             security(&options.iter().map(|o| (*o).to_owned()).collect::<Vec<_>>())
         };
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_namespaces_need_somebody_to_join() {
+    fn joining_a_namespace_requires_a_running_container() {
         let mut inputs = inputs();
         inputs.create.host.pid_mode = "container:abc".to_owned();
         assert!(runtime_spec(&inputs, &facts()).is_err());

@@ -1,4 +1,4 @@
-//! A service's task becomes a create call, as dockerd's executor makes it.
+//! Translates a service's task into a container create request, as dockerd's swarm executor does.
 
 use skep_control::model::{
     Address, Argv, Config, ContainerCreate, DeviceMapping, Empty, EndpointSettings, HostConfig,
@@ -7,25 +7,25 @@ use skep_control::model::{
 };
 use std::collections::BTreeMap;
 
-/// Nanoseconds between SIGTERM and SIGKILL unless the spec says otherwise.
+/// The default time between SIGTERM and SIGKILL, in nanoseconds.
 const STOP_GRACE_DEFAULT: i64 = 10 * SECOND;
 
-/// Names a container's service.
+/// The label that holds the ID of a container's service.
 pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 
-/// Who the task is: for its name and its labels.
+/// The identifiers from which a task's container name and labels are built.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity<'a> {
     pub(crate) service_id: &'a str,
     pub(crate) service_name: &'a str,
     pub(crate) task_id: &'a str,
-    /// 0: a global service's task (named by its node), as in Swarm.
+    /// 0 for a global service's task, which is named after its node, as in Swarm.
     pub(crate) slot: u64,
     pub(crate) node_id: &'a str,
 }
 
 impl Identity<'_> {
-    /// `SERVICE.SLOT.TASK`, or `SERVICE.NODE.TASK` for a global service.
+    /// Returns `SERVICE.SLOT.TASK`, or `SERVICE.NODE.TASK` for a global service.
     pub(crate) fn container_name(&self) -> String {
         if self.slot == 0 {
             format!("{}.{}.{}", self.service_name, self.node_id, self.task_id)
@@ -34,7 +34,7 @@ impl Identity<'_> {
         }
     }
 
-    /// What Swarm puts on every container of its own, over the user's.
+    /// Returns the user's labels plus Swarm's task labels, which take precedence.
     fn labels(&self, user: &Labels) -> Labels {
         let mut labels = user.clone();
         for (key, value) in [
@@ -54,9 +54,9 @@ impl Identity<'_> {
     }
 }
 
-/// The create call for a task of `spec`. Networks are named by the targets in
-/// the spec; `addresses` are those that the leader decided. Secrets and configs
-/// are files that the executor adds.
+/// Builds the create request for a task of `spec`. Networks are keyed by their targets in the spec,
+/// and `addresses` holds the addresses that the leader assigned. The executor adds secrets and
+/// configs separately, as files.
 pub(crate) fn container_create(
     spec: &ServiceSpec,
     task: Identity<'_>,
@@ -96,7 +96,7 @@ fn ports(spec: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
     endpoint.flat_map(|endpoint| &endpoint.ports)
 }
 
-/// `80/tcp`: what a port is called inside of its container.
+/// Returns the container-side name of a port, such as `80/tcp`.
 fn inner(port: &PortConfig) -> String {
     let protocol = match port.protocol.as_str() {
         "" => "tcp",
@@ -110,17 +110,18 @@ fn exposed(spec: &ServiceSpec) -> BTreeMap<String, Empty> {
     all.map(|port| (inner(port), Empty::default())).collect()
 }
 
-/// Ports of mode `host` are published with the container, as those of `run`.
+/// Returns the bindings for ports in `host` mode, which are published with the container as in
+/// `docker run`.
 fn bindings(spec: &ServiceSpec) -> BTreeMap<String, Vec<PortBinding>> {
     let mut bindings: BTreeMap<String, Vec<PortBinding>> = BTreeMap::new();
     for port in ports(spec).filter(|port| port.publish_mode == "host") {
         let host_port = match port.published_port {
-            // Any that is free.
+            // Any free port.
             0 => String::new(),
             number => number.to_string(),
         };
         let binding = PortBinding {
-            // A label may say it.
+            // A service label may specify the host IP.
             host_ip: port.clone().filled_in(&spec.labels).host_ip,
             host_port,
         };
@@ -150,7 +151,7 @@ fn host(spec: &ServiceSpec) -> HostConfig {
         pid_mode: shared(PID_LABEL),
         ipc_mode: shared(IPC_LABEL),
         privileged: is_privileged(&spec.labels),
-        // What is wrong was refused when it came.
+        // Invalid values were rejected when the spec was submitted.
         devices: DeviceMapping::of_service(&spec.labels).unwrap_or_default(),
         ..HostConfig::default()
     };
@@ -174,7 +175,7 @@ fn host(spec: &ServiceSpec) -> HostConfig {
         if let Some(reservations) = &resources.reservations {
             host.memory_reservation = reservations.memory_bytes;
         }
-        // Swarm's swap is beside the memory, the container's includes it.
+        // Swarm's value is swap alone, while the container's is memory plus swap.
         match resources.swap_bytes {
             Some(-1) => host.memory_swap = -1,
             Some(swap) => host.memory_swap = host.memory.saturating_add(swap),
@@ -203,7 +204,7 @@ fn security(privileges: &skep_control::model::Privileges) -> Vec<String> {
     options
 }
 
-/// JSON carries a profile's bytes in base 64; what is not is taken as it is.
+/// Decodes a profile, which the API's JSON carries in base64. Returns other text unchanged.
 fn unbase64(text: &str) -> String {
     let digit = |c: u8| {
         let at = match c {
@@ -232,7 +233,7 @@ fn unbase64(text: &str) -> String {
     String::from_utf8(bytes).unwrap_or_else(|_| text.to_owned())
 }
 
-/// `ip name alias` (the form of /etc/hosts) becomes `name:ip` for each name.
+/// Converts /etc/hosts lines (`ip name alias`) into one `name:ip` entry per name.
 fn extra_hosts(hosts: &[String]) -> Vec<String> {
     let mut list = Vec::new();
     for line in hosts {
@@ -251,8 +252,8 @@ fn networks(spec: &ServiceSpec) -> &[NetworkAttachmentConfig] {
     }
 }
 
-/// Who is on the node's own network is called as the node is, unless the spec says
-/// otherwise, and the mode tells that.
+/// Returns `host` if the service uses the host network. That mode also gives the container the
+/// node's hostname, unless the spec sets one.
 fn network_mode(spec: &ServiceSpec) -> String {
     match networks(spec).iter().any(|of| of.target == "host") {
         true => "host".to_owned(),
@@ -260,8 +261,8 @@ fn network_mode(spec: &ServiceSpec) -> String {
     }
 }
 
-/// The networks that the spec names and those that the leader gave addresses
-/// on: the one that published ports are led through is named by nobody.
+/// Returns endpoints for the networks in the spec and for those on which the leader assigned
+/// addresses. The latter include the ingress network, which the spec does not list.
 fn networking(spec: &ServiceSpec, addresses: &[Address]) -> NetworkingConfig {
     let endpoint = |network: &NetworkAttachmentConfig| EndpointSettings {
         aliases: network.aliases.clone(),
@@ -273,7 +274,7 @@ fn networking(spec: &ServiceSpec, addresses: &[Address]) -> NetworkingConfig {
         .map(|network| (network.target.clone(), endpoint(network)));
     let mut endpoints: BTreeMap<String, EndpointSettings> = named.collect();
     if endpoints.is_empty() && !addresses.is_empty() {
-        // Its way out.
+        // The default bridge provides external connectivity.
         endpoints.insert("bridge".into(), EndpointSettings::default());
     }
     for address in addresses {
@@ -304,7 +305,7 @@ mod tests {
     };
 
     #[test]
-    fn names_and_labels_are_swarms() {
+    fn names_and_labels_match_swarm() {
         assert_eq!(TASK.container_name(), "web.2.t1");
         assert_eq!(Identity { slot: 0, ..TASK }.container_name(), "web.n1.t1");
         let create = container_create(&ServiceSpec::default(), TASK, &[]);
@@ -318,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_is_carried_over() {
+    fn service_spec_is_translated_to_a_create_request() {
         let mut spec = ServiceSpec::default();
         let container = &mut spec.task_template.container_spec;
         container.image = "nginx".to_owned();

@@ -1,11 +1,11 @@
-//! Golden documents: an image's configuration and a service's spec, beside the
-//! whole runtime spec that they become. Whoever changes one reads the difference.
+//! Golden tests. Each file holds an image configuration, a service spec and the complete runtime
+//! spec that they produce, so that any change shows up as a diff to review.
 
 use super::{BindMount, Capabilities, Device, Facts, Inputs, Machine, Namespace};
 use super::{merge, runtime_spec, task};
 use serde_json::Value;
 
-/// A node with all controllers, and who the image knows.
+/// Returns facts for a node with all cgroup controllers and an image with a few users and groups.
 fn facts(cgroup_v2: bool) -> Facts {
     Facts {
         root: "/root-fs".into(),
@@ -60,13 +60,13 @@ fn becomes(document: &str, mounts: Vec<BindMount>, network: Namespace, facts: &F
 }
 
 #[test]
-fn who_asks_for_nothing_gets_dockers_defaults() {
+fn minimal_service_gets_docker_defaults() {
     let document = include_str!("golden/plain.json");
     becomes(document, Vec::new(), Namespace::Private, &facts(true));
 }
 
 #[test]
-fn who_asks_for_much_gets_that() {
+fn service_with_many_options_matches_the_golden_spec() {
     let volume = BindMount {
         source: "/volumes/data/_data".into(),
         target: "/data".into(),

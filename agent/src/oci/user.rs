@@ -1,18 +1,18 @@
-//! Users and groups by name, from the texts of an image's own files.
+//! Resolves user and group names from the image's `/etc/passwd` and `/etc/group`.
 //!
-//! The host's users mean nothing in a container, and the C library's look-up
-//! would read the host's: the two files are parsed here, as runc does.
+//! The C library would read the host's files, whose users are irrelevant in a container. The two
+//! files are therefore parsed here, as in runc.
 
 use crate::error::{Error, Result};
 
-/// Who a process is.
+/// The user and groups of a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     /// The primary group first, then the supplementary ones.
     pub(crate) groups: Vec<u32>,
-    /// `/` when the user has none.
+    /// The home directory, or `/` if the user has none.
     pub(crate) home: String,
 }
 
@@ -29,11 +29,11 @@ struct Group<'a> {
     members: Vec<&'a str>,
 }
 
-/// Finds out who `user` (`name|uid[:group|gid]`, empty is root) is. `extra`
-/// are further groups by name or number (`--group-add`).
+/// Resolves `user`, given as `name|uid[:group|gid]`. An empty string means root. `extra` lists
+/// additional groups by name or number (`--group-add`).
 ///
 /// # Errors
-/// A name that the image does not have, in Docker's words.
+/// Fails with Docker's message if the image has no such user or group.
 pub(crate) fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -> Result<Identity> {
     let (name, group_name) = match user.split_once(':') {
         Some((name, group)) => (name, Some(group).filter(|g| !g.is_empty())),
@@ -87,7 +87,8 @@ pub(crate) fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -
     Ok(identity)
 }
 
-/// A name that is a number is an id, which the kernel must be able to have.
+/// Parses a numeric user or group ID. Returns `None` for a name, and fails if the ID is out of
+/// range.
 fn number(name: &str) -> Result<Option<u32>> {
     match name.parse::<i64>() {
         Err(_) => Ok(None),
@@ -111,7 +112,7 @@ fn find_group(name: &str, text: &str) -> Result<u32> {
         })
 }
 
-/// Lines that make no sense are skipped, as every reader of these files does.
+/// Parses `/etc/passwd`. Skips malformed lines, as other readers of these files do.
 fn accounts(text: &str) -> impl Iterator<Item = Account<'_>> {
     text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_names_are_refused_in_dockers_words() {
+    fn unknown_names_are_rejected_with_docker_messages() {
         assert_eq!(
             who("ghost", &[]).unwrap_err().message,
             "unable to find user ghost: no matching entries in passwd file"

@@ -1,12 +1,12 @@
-//! Rules become a cBPF program.
+//! Compiles seccomp rules into a cBPF program.
 //!
 //! ```text
 //! load arch ─► X86_64? ─► load nr ─► bit 30? ─► x32's tree
 //!     │                                └──────► x86_64's tree
 //!     └─────► X86? ─► load nr ─► x86's tree …            else kill
 //! ```
-//! A tree splits the range of call numbers in halves down to runs of calls
-//! with the same answer: some eight comparisons a call, whatever the list.
+//! Each tree is a binary search over ranges of syscall numbers that share an action.
+//! A syscall takes about eight comparisons, regardless of the profile.
 
 use super::{
     ALLOW, Arch, Condition, ENOSYS, ERRNO, KILL_PROCESS, LOG, Profile, Rule, TRACE, Test, calls,
@@ -36,17 +36,17 @@ const NR: u32 = 0;
 const ARCH: u32 = 4;
 const ARGS: u32 = 16;
 
-/// What tells an x32 call from an x86_64 one.
+/// The bit that distinguishes an x32 syscall number from an x86_64 one.
 const X32_BIT: u32 = 0x4000_0000;
 
-/// Where the calls start that only x32, or only ARM, has. Their numbers say nothing
-/// of their age.
+/// The first numbers of the x32-specific and ARM-specific syscalls. These numbers do not indicate
+/// how new a syscall is.
 const X32_OWN_CALLS: u32 = 512;
 const ARM_OWN_CALLS: u32 = 0xf_0000;
 /// The action of a `SECCOMP_RET_*` value, without its data.
 const ACTION_MASK: u32 = 0xffff_0000;
 
-/// Jumps whose target is known when their block is complete.
+/// Placeholder jump offsets, patched once their block is complete.
 const TO_FAIL: u8 = 255;
 const TO_PASS: u8 = 254;
 
@@ -58,7 +58,7 @@ fn statement(code: u16, k: u32) -> Instruction {
     instruction(code, k, 0, 0)
 }
 
-/// Compiles `profile` for all of `arches`; x32 goes with x86_64.
+/// Compiles `profile` for all of `arches`. x32 is handled within the x86_64 section.
 pub(crate) fn compile(profile: &Profile, arches: &[Arch]) -> Vec<Instruction> {
     let mut program = vec![statement(LOAD, ARCH)];
     for arch in arches.iter().filter(|a| **a != Arch::X32) {
@@ -81,7 +81,7 @@ pub(crate) fn compile(profile: &Profile, arches: &[Arch]) -> Vec<Instruction> {
     program
 }
 
-/// A run of call numbers that starts here and has this answer.
+/// A range of syscall numbers that starts at `first` and shares the same code.
 struct Run {
     first: u32,
     code: Vec<Instruction>,
@@ -99,8 +99,8 @@ fn tree(profile: &Profile, arch: Arch) -> Vec<Instruction> {
             by_number.entry(*number).or_default().push(rule);
         }
     }
-    // As in runc, a call that is newer than the profile fails with ENOSYS, so that
-    // C libraries fall back to an older one.
+    // As in runc, a syscall newer than the profile fails with ENOSYS, so that C libraries fall back
+    // to an older one.
     let own_from = if arch == Arch::X32 {
         X32_OWN_CALLS
     } else {
@@ -133,7 +133,8 @@ fn tree(profile: &Profile, arch: Arch) -> Vec<Instruction> {
     split(&runs)
 }
 
-/// Halves: numbers from the middle run's first on to the right, others left.
+/// Emits a binary search over `runs`. Numbers from the start of the middle run upwards take the
+/// right branch.
 fn split(runs: &[Run]) -> Vec<Instruction> {
     let (left, right) = runs.split_at(runs.len() / 2);
     let (Some(middle), false) = (right.first(), left.is_empty()) else {
@@ -155,8 +156,8 @@ fn split(runs: &[Run]) -> Vec<Instruction> {
     code
 }
 
-/// What one call gets: the first rule whose conditions hold; a rule without
-/// any comes after those that have some, as libseccomp orders them.
+/// Emits the code for one syscall, which applies the first rule whose conditions hold.
+/// Unconditional rules come after conditional ones, as in libseccomp.
 fn answer(rules: &[&Rule], default: u32) -> Vec<Instruction> {
     let mut code = Vec::new();
     for rule in rules.iter().filter(|rule| !rule.conditions.is_empty()) {
@@ -177,7 +178,7 @@ fn answer(rules: &[&Rule], default: u32) -> Vec<Instruction> {
     }
     let plain = rules.iter().find(|rule| rule.conditions.is_empty());
     code.push(statement(RETURN, plain.map_or(default, |rule| rule.action)));
-    // An unconditional answer that all conditions share needs no look.
+    // If every branch returns the same action, skip the argument checks.
     let last = code.last().copied();
     let returns = |i: &&Instruction| i.code == RETURN;
     if code.iter().filter(returns).all(|i| Some(*i) == last) {
@@ -186,7 +187,8 @@ fn answer(rules: &[&Rule], default: u32) -> Vec<Instruction> {
     code
 }
 
-/// One comparison of a 64-bit argument in two halves; goes on when it holds.
+/// Emits one comparison of a 64-bit argument, as two 32-bit halves. Falls through if the condition
+/// holds.
 fn compare(condition: Condition) -> Vec<Instruction> {
     let low = ARGS + 8 * u32::from(condition.argument);
     let high = low + 4;
@@ -258,7 +260,7 @@ mod tests {
 
     const ALL: [Arch; 5] = [Arch::X86_64, Arch::X32, Arch::X86, Arch::Aarch64, Arch::Arm];
 
-    /// The kernel's reading of a program.
+    /// Interprets a cBPF program as the kernel would.
     fn run(program: &[Instruction], arch: u32, nr: u32, args: [u64; 6]) -> u32 {
         let word = |offset: u32| match offset {
             NR => nr,
@@ -286,7 +288,7 @@ mod tests {
         }
     }
 
-    /// What the rules say, read plainly.
+    /// Evaluates the rules directly, as a reference for the compiled program.
     fn expected(profile: &Profile, names: &[&str], args: [u64; 6]) -> u32 {
         let holds = |c: &Condition| {
             let argument = args[usize::from(c.argument)];
@@ -313,7 +315,7 @@ mod tests {
             .map_or(profile.default, |r| r.action)
     }
 
-    /// Several names may share a number: any of them counts.
+    /// Returns all names of a syscall number. A rule for any of them applies.
     fn names(arch: Arch, nr: u32) -> Vec<&'static str> {
         calls(arch)
             .filter(|(_, n)| *n == nr)
@@ -367,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_list_keeps_what_docker_promises() {
+    fn default_profile_matches_docker_behaviour() {
         let choice = Choice::Docker {
             capabilities: Capabilities(0xa804_25fb),
         };

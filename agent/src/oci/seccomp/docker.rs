@@ -1,10 +1,10 @@
-//! Docker's default list, as data: what every container may call, and what a
-//! capability adds. The rest fails with EPERM.
+//! Docker's default seccomp profile: the syscalls allowed in every container, and those that each
+//! capability adds. Other syscalls fail with EPERM.
 
 use super::{ALLOW, Condition, ENOSYS, EPERM, ERRNO, Profile, Rule, Test};
 use crate::oci::capabilities::Capabilities;
 
-/// Allowed to all, with any arguments.
+/// Syscalls that are always allowed, with any arguments.
 const ALWAYS: &str = "accept accept4 access adjtimex alarm arch_prctl arm_fadvise64_64 \
 arm_sync_file_range bind breakpoint brk cacheflush cachestat capget capset chdir chmod chown \
 chown32 clock_adjtime clock_adjtime64 clock_getres clock_getres_time64 clock_gettime \
@@ -48,7 +48,7 @@ timerfd_create timerfd_gettime timerfd_gettime64 timerfd_settime timerfd_settime
 truncate truncate64 ugetrlimit umask uname unlink unlinkat uretprobe utime utimensat \
 utimensat_time64 utimes vfork vmsplice wait4 waitid waitpid write writev";
 
-/// Allowed to who has the capability.
+/// Syscalls that are allowed if the process has the capability.
 const BY_CAPABILITY: [(&str, &str); 13] = [
     ("DAC_READ_SEARCH", "open_by_handle_at"),
     (
@@ -82,10 +82,11 @@ const NEW_NAMESPACES: u64 = 0x7e02_0000;
 /// The address family that reaches a hypervisor.
 const AF_VSOCK: u64 = 40;
 
-/// Linux, Linux 32-bit, both without address randomness, and the query.
+/// The allowed `personality` values: `PER_LINUX`, `PER_LINUX32`, each of those with `UNAME26`, and
+/// the query value.
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// The list for a process that has `capabilities`.
+/// Returns the default profile for a process that has `capabilities`.
 pub(super) fn profile(capabilities: Capabilities) -> Profile {
     let has = |name: &str| Capabilities::of(name).is_ok_and(|c| capabilities.contains(c));
     let mut rules = vec![rule(ALWAYS, ALLOW, None)];
@@ -104,8 +105,8 @@ pub(super) fn profile(capabilities: Capabilities) -> Profile {
     if !has("SYS_ADMIN") {
         let masked = Some((Test::Masked(NEW_NAMESPACES), 0));
         rules.push(rule("clone", ALLOW, masked));
-        // Its flags lie in memory, where a filter cannot look: C libraries
-        // take this answer as "not here" and call clone.
+        // A filter cannot inspect `clone3`'s flags, which are passed in memory. ENOSYS makes C
+        // libraries fall back to `clone`.
         rules.push(rule("clone3", ERRNO | ENOSYS, None));
     }
     Profile {
@@ -132,11 +133,12 @@ mod tests {
     use super::*;
     use crate::oci::seccomp::{Arch, calls};
 
-    /// Names of architectures that skep has no table for, or of no kernel.
+    /// Syscall names that may be absent from skep's tables, because they belong to other
+    /// architectures or to no kernel.
     const FOREIGN: [&str; 4] = ["epoll_ctl_old", "epoll_wait_old", "umount", "stime"];
 
     #[test]
-    fn every_name_is_a_call_somewhere() {
+    fn every_listed_syscall_exists_on_some_architecture() {
         let known: Vec<&str> = [Arch::X86_64, Arch::X86, Arch::Aarch64, Arch::Arm]
             .into_iter()
             .flat_map(|arch| calls(arch).map(|(name, _)| name))

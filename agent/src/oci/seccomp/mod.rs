@@ -1,12 +1,12 @@
-//! System call filters: Docker's default list or a profile of the user's,
-//! compiled to one cBPF program for all architectures that this family of
-//! processors runs.
+//! Seccomp filters. Compiles Docker's default profile or a custom one into a single cBPF program,
+//! which the shim's executor installs.
 //!
-//! Invariant: an architecture that the program does not know ends the process;
-//! a call that no rule names gets the profile's default. One program serves
-//! 64- and 32-bit images: a board with a 64-bit kernel runs armhf images too.
+//! The program covers all architectures of this processor family, because a node with a 64-bit
+//! kernel also runs 32-bit images such as armhf.
 //!
-//! Does not know: how a filter is installed (the shim's executor does).
+//! Invariant: a syscall from an unknown architecture kills the process. A syscall that no rule
+//! names gets the profile's default action, or ENOSYS if the default denies it and it is newer than
+//! the profile.
 
 mod assemble;
 mod docker;
@@ -34,14 +34,14 @@ pub(super) const ENOSYS: u32 = 38;
 pub(crate) enum Choice {
     #[default]
     Unconfined,
-    /// Docker's, for a process that has these capabilities.
+    /// Docker's default profile for a process with these capabilities.
     Docker {
         capabilities: Capabilities,
     },
     Profile(Profile),
 }
 
-/// A list of rules; what none of them names gets the default.
+/// A list of rules, and the default action for syscalls that none of them matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Profile {
     /// `SECCOMP_RET_*` with its data.
@@ -49,7 +49,7 @@ pub(crate) struct Profile {
     rules: Vec<Rule>,
 }
 
-/// What to do when one of `calls` is made and all `conditions` hold.
+/// The action to take when one of `calls` is made and all `conditions` hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
     calls: Vec<String>,
@@ -57,10 +57,10 @@ struct Rule {
     conditions: Vec<Condition>,
 }
 
-/// One argument of a call compared with a number, 64 bits each.
+/// A 64-bit comparison of one syscall argument with a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Condition {
-    /// 0 to 5.
+    /// The argument's index, 0 to 5.
     argument: u8,
     test: Test,
     value: u64,
@@ -74,12 +74,12 @@ enum Test {
     LessOrEqual,
     GreaterOrEqual,
     Greater,
-    /// The argument under this mask equals the value.
+    /// The argument ANDed with this mask equals the value.
     Masked(u64),
 }
 
 impl Choice {
-    /// The rules, or `None` when nothing is filtered.
+    /// Returns the profile, or `None` if the container is unconfined.
     pub(crate) fn profile(&self) -> Option<Profile> {
         match self {
             Self::Unconfined => None,
@@ -89,12 +89,11 @@ impl Choice {
     }
 }
 
-/// Architectures, with the kernel's audit numbers and their column in the
-/// table of call numbers.
+/// A syscall architecture. Each has an audit number and a column in the syscall table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arch {
     X86_64,
-    /// x86_64's audit number, told apart by bit 30 of the call's.
+    /// Shares x86_64's audit number and is distinguished by bit 30 of the syscall number.
     X32,
     X86,
     Aarch64,
@@ -121,7 +120,7 @@ impl Arch {
         }
     }
 
-    /// What a kernel of this binary's family can run.
+    /// Returns the architectures that a kernel of this binary's processor family can run.
     pub(crate) fn native() -> &'static [Self] {
         if cfg!(any(target_arch = "aarch64", target_arch = "arm")) {
             &[Self::Aarch64, Self::Arm]
@@ -133,7 +132,7 @@ impl Arch {
 
 const NUMBERS: &str = include_str!("syscalls.txt");
 
-/// Every call that `arch` has, by name.
+/// Returns the name and number of every syscall of `arch`.
 fn calls(arch: Arch) -> impl Iterator<Item = (&'static str, u32)> {
     NUMBERS.lines().filter_map(move |line| {
         let mut words = line.split(' ').filter(|_| !line.starts_with('#'));

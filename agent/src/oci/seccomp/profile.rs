@@ -1,4 +1,4 @@
-//! A profile of the user's own, in Docker's JSON.
+//! Parses a custom seccomp profile in Docker's JSON format.
 
 use super::{
     ALLOW, Condition, EPERM, ERRNO, KILL_PROCESS, KILL_THREAD, LOG, Profile, Rule, TRACE, TRAP,
@@ -54,10 +54,10 @@ struct Filter {
     arches: Option<Vec<String>>,
 }
 
-/// Reads a profile for a process that has `capabilities`.
+/// Parses a profile for a process that has `capabilities`.
 ///
 /// # Errors
-/// Not JSON, or an action or comparison that is not one.
+/// Fails on invalid JSON, or on an unsupported action, operator or argument index.
 pub(crate) fn parse(text: &str, capabilities: Capabilities) -> Result<Profile> {
     let document: Document = serde_json::from_str(text)
         .map_err(|e| Error::invalid(format!("Decoding seccomp profile failed: {e}")))?;
@@ -83,7 +83,7 @@ pub(crate) fn parse(text: &str, capabilities: Capabilities) -> Result<Profile> {
     })
 }
 
-/// Docker's names for the architecture, which are Go's.
+/// Returns Docker's name for the native architecture, which is Go's name.
 fn native() -> &'static str {
     if cfg!(target_arch = "aarch64") {
         "arm64"
@@ -143,7 +143,7 @@ fn condition(argument: &Argument) -> Result<Condition> {
         "SCMP_CMP_LE" => (Test::LessOrEqual, argument.value),
         "SCMP_CMP_GE" => (Test::GreaterOrEqual, argument.value),
         "SCMP_CMP_GT" => (Test::Greater, argument.value),
-        // The mask comes first, what is to be under it second.
+        // `value` is the mask, and `value_two` is the expected result.
         "SCMP_CMP_MASKED_EQ" => (Test::Masked(argument.value), argument.value_two),
         other => {
             return Err(Error::invalid(format!(
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_by_name() {
+    fn invalid_profile_is_rejected_with_the_reason() {
         let message = |text: &str| parse(text, Capabilities(0)).unwrap_err().message;
         assert!(message("{").starts_with("Decoding seccomp profile failed"));
         assert!(message(r#"{"defaultAction": "SCMP_ACT_SING"}"#).contains("SCMP_ACT_SING"));
