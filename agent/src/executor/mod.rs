@@ -1,34 +1,37 @@
-//! Containers' life: image → root file system → network → shim, and exits and
-//! probes back into observations. One path makes every container: a service's
-//! task is turned into the same request as `docker create`'s.
+//! The container lifecycle: image → root file system → network → shim. Exits and health
+//! probes are reported to the engine as observations. All containers are created the same
+//! way: a service's task is converted to the same request as `docker create`.
 //!
-//! Owns the table of this node's containers, their records (one log for all,
-//! see `ledger`) and what each has under `tasks/<id>/`. Invariants: operations
-//! that change one container are serial (its `serial` lock), those on different
-//! ones are parallel; after a failed operation nothing half-made is left; a
-//! container's exit is recorded before anybody is told. Knows neither HTTP nor
-//! the engine's tables: it is told steps and tells observations.
+//! Owns the table of this node's containers, their records (one shared log, see `ledger`)
+//! and their files under `tasks/<id>/`. It has no access to HTTP or the cluster state: it
+//! receives steps from the engine and sends back observations.
 //!
-//! What is durable, and why: the record of a standalone container is synced at
-//! create, rename, update and removal, since a user was told that it exists;
-//! its state only when a user's stop or start changes what a reboot shall do.
-//! Everything else of a state, and all of a task's container, may be lost by a
-//! power cut: the engine knows what shall run. What a reboot ends anyway (the
-//! network's state) is in the run folder, which costs no flash.
+//! Invariants:
+//! - Operations that change one container are serialized by its `serial` lock. Operations
+//!   on different containers run in parallel.
+//! - A failed operation leaves no partial state.
+//! - A container's exit is recorded before it is reported.
 //!
-//! | file | owns |
+//! Durability: a standalone container's record is synced on create, rename, update and
+//! removal, because the user was promised the result. Its state is synced only when a user's
+//! start or stop changes what should happen after a reboot. Other state changes, and all
+//! data of a task's container, may be lost in a power failure, because the engine knows what
+//! should run. State that a reboot ends anyway, such as the network's, is kept in the run
+//! directory, which causes no flash wear.
+//!
+//! | file | responsibility |
 //! |---|---|
-//! | `record`, `names` | what is kept, the state machine, names; pure |
-//! | `ledger` | the records on disk |
-//! | `table`, `container` | who is there, under which name |
-//! | `create`, `mounts`, `image` | making one |
-//! | `start`, `exit`, `stop`, `remove`, `adopt` | its life |
-//! | `exec`, `stdio`, `health` | processes and streams in it |
-//! | `rootfs`, `archive`, `changes`, `commit` | its files |
-//! | `door` | the API's socket where it is mounted |
-//! | `task`, `files`, `ask` | the engine's steps; secrets and configs; what other nodes have |
-//! | `networks`, `links` | networks it joins and leaves, whom it knows on the default one |
-//! | `snapshot`, `stats` | how others see it |
+//! | `record`, `names` | stored data, the state machine and names; no I/O |
+//! | `ledger` | the record log on disk |
+//! | `table`, `container` | containers in memory, and lookup by name |
+//! | `create`, `mounts`, `image` | container creation |
+//! | `start`, `exit`, `stop`, `remove`, `adopt` | the lifecycle |
+//! | `exec`, `stdio`, `health` | processes and streams in a container |
+//! | `rootfs`, `archive`, `changes`, `commit` | a container's files |
+//! | `door` | the stable API socket for containers |
+//! | `task`, `files`, `ask` | the engine's steps; secrets and configs; requests to other nodes |
+//! | `networks`, `links` | network connect and disconnect; links on the default bridge |
+//! | `snapshot`, `stats` | data for inspect and stats |
 
 mod adopt;
 mod archive;
@@ -87,24 +90,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use table::Table;
 
-/// Where the places of the runtime's own mounts are, in the node's folder.
+/// The subdirectory of `DATA/node` that holds the runtime's mount points.
 const PLACES: &str = "places";
-/// Containers that start at the same time: each costs a process and some
-/// milliseconds of CPU; more at once only makes all of them late.
+/// Maximum number of concurrent container starts. Each costs a process and a few milliseconds of
+/// CPU, and more concurrency only delays all of them.
 const STARTS_AT_ONCE: usize = 8;
 
-/// Where a node keeps its things.
+/// The executor's directories and options.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) data_dir: PathBuf,
     pub(crate) run_dir: PathBuf,
-    /// Without slashes at its ends.
+    /// Has no leading or trailing slash.
     pub(crate) cgroup_parent: String,
-    /// `json-file` logs are also written in Docker's format.
+    /// Whether `json-file` logs are also written in Docker's format.
     pub(crate) json_logs: bool,
 }
 
-/// A node's containers; clones share them.
+/// A cloneable handle to the node's containers.
 #[derive(Clone)]
 pub(crate) struct Executor(Arc<Inner>);
 
@@ -113,13 +116,13 @@ struct Inner {
     images: skep_images::Store,
     network: Network,
     volumes: Volumes,
-    /// `None` where it could not be had.
+    /// The stable API socket for containers. `None` if it could not be opened.
     door: Option<Door>,
     ledger: ledger::Ledger,
-    /// What the ledger held at the start, until it is adopted.
+    /// The records read at startup, until `adopt` takes them.
     inherited: Mutex<ledger::Inherited>,
     events: EventLog,
-    /// In boxes: a queue has memory for all that may wait from its beginning.
+    /// Boxed, because the bounded channel allocates its full capacity up front.
     observations: Sender<Box<Observation>>,
     table: Mutex<Table>,
     execs: Mutex<exec::Execs>,
@@ -130,7 +133,7 @@ struct Inner {
 }
 
 impl Executor {
-    /// An executor without containers; [`Executor::adopt`] finds them.
+    /// Creates an executor with no containers. [`Executor::adopt`] loads the existing ones.
     pub(crate) fn new(
         settings: Settings,
         images: skep_images::Store,
@@ -180,23 +183,23 @@ impl Executor {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The container that a user means: by full id, name or unique prefix.
+    /// Finds a container by full ID, name or unique ID prefix.
     fn find(&self, wanted: &str) -> Result<Arc<Container>> {
         self.table().find(wanted)
     }
 
-    /// A container that the request for another one names. Of what is not found,
-    /// clients believe that it is the image, and pull it.
+    /// Finds a container that another container's request refers to. A missing one is a 400,
+    /// because clients take a 404 to mean that the image is missing, and pull it.
     fn find_other(&self, wanted: &str) -> Result<Arc<Container>> {
         self.find(wanted).map_err(|e| Error::invalid(e.message))
     }
 
-    /// All of them, in no order.
+    /// Returns all containers, in no particular order.
     fn all(&self) -> Vec<Arc<Container>> {
         self.table().all()
     }
 
-    /// Tells the engine; only at shutdown is nobody there to hear it.
+    /// Sends an observation to the engine. The channel is closed only during shutdown.
     async fn observe(&self, observation: Observation) {
         let told = self.0.observations.send(Box::new(observation)).await;
         if told.is_err() {
@@ -204,17 +207,17 @@ impl Executor {
         }
     }
 
-    /// The folder of a container that survives a reboot.
+    /// Returns a container's persistent directory.
     fn folder(&self, id: &str) -> PathBuf {
         self.0.settings.data_dir.join("tasks").join(id)
     }
 
-    /// The lowest layer of every container; see [`rootfs::make_places`].
+    /// Returns the lowest layer of every container. See [`rootfs::make_places`].
     fn places(&self) -> PathBuf {
         self.0.settings.data_dir.join("node").join(PLACES)
     }
 
-    /// The folder of a container that does not.
+    /// Returns a container's run directory, which a reboot clears.
     fn run_folder(&self, id: &str) -> PathBuf {
         self.0.settings.run_dir.join("tasks").join(id)
     }
@@ -227,8 +230,8 @@ impl Executor {
         self.0.settings.run_dir.join("lease")
     }
 
-    /// Fenced tasks may run until then, by the boot clock, whatever becomes of
-    /// this agent: their shims see to it.
+    /// Extends the lease of fenced tasks to `until`, on the boot-time clock. Their shims enforce it
+    /// even if this agent dies.
     pub(crate) fn lease(&self, until: Millis) {
         let text = until.0.to_string();
         let written = disk::write(&self.lease_file(), text.as_bytes(), Durability::Cached);
@@ -238,7 +241,7 @@ impl Executor {
     }
 }
 
-/// The wall clock, for people to read.
+/// Returns the wall-clock time, for display.
 pub(crate) fn now() -> WallTime {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     WallTime(since.map_or(0, |since| {
@@ -246,11 +249,11 @@ pub(crate) fn now() -> WallTime {
     }))
 }
 
-/// A fresh id of 64 hexadecimal characters.
+/// Returns a random ID of 64 hexadecimal characters.
 ///
-/// A container's first twelve are its hostname and a name on its networks. They
-/// are never all digits, as one draw in 280 has them: the C library takes such a
-/// name for an address that cannot be, and asks nobody.
+/// The first 12 characters are a container's host name and its DNS name on its networks. They are
+/// never all digits, which would otherwise happen in 1 of 280 IDs. The C library treats such a name
+/// as an invalid IP address and sends no DNS query.
 pub(crate) fn random_id() -> Result<String> {
     loop {
         let mut bytes = [0_u8; 32];
@@ -268,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_short_id_is_a_number() {
+    fn a_short_id_is_never_all_digits() {
         for _ in 0..10_000 {
             let id = random_id().expect("an id");
             assert_eq!(id.len(), 64);

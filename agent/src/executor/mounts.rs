@@ -1,5 +1,5 @@
-//! What a container mounts: short and long forms, the image's volumes and
-//! other containers' become one list. Parsing is pure; making volumes is not.
+//! Builds a container's mount list from `-v`, `--mount`, the image's volumes and `--volumes-from`.
+//! Parsing does no I/O, and creating volumes does.
 
 use super::record::Mounted;
 use super::{Executor, Settings, now, random_id};
@@ -9,34 +9,34 @@ use skep_control::model::{ContainerCreate, Labels, Mount};
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
-/// Mounts of one container: the kernel takes 100,000 a namespace; a record
-/// with more than this is a mistake.
+/// Maximum mounts per container. The kernel allows 100,000 per namespace, but a request for more
+/// than this is a mistake.
 const MOUNTS_MAX: usize = 1024;
 
 const PROPAGATIONS: [&str; 6] = [
     "private", "rprivate", "shared", "rshared", "slave", "rslave",
 ];
 
-/// A mount and what its volume is to be, if it has one.
+/// A requested mount, with the settings for its volume if it has one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Wish {
     pub(super) mounted: Mounted,
     volume_labels: Labels,
     volume_options: Labels,
     volume_driver: String,
-    /// A missing source is an error, not a new folder.
+    /// If set, a missing source is an error instead of being created as a directory.
     must_exist: bool,
 }
 
 impl Wish {
-    /// A volume that the image has, or `-v /path`: another container's mount is taken
-    /// in its place, with what is in it.
+    /// Returns whether this is an image volume or `-v /path`. A `--volumes-from` mount with the
+    /// same target replaces such a volume.
     fn yields(&self) -> bool {
         self.mounted.anonymous && self.mounted.mode.is_empty()
     }
 }
 
-/// All that a request asks for, but the mounts of other containers.
+/// Parses all mounts of a request except those from `--volumes-from`.
 pub(super) fn parse(create: &ContainerCreate) -> Result<Vec<Wish>> {
     let mut wishes = Vec::new();
     for bind in &create.host.binds {
@@ -86,7 +86,7 @@ fn volume_wish(name: &str, target: String, driver: &str) -> Wish {
     }
 }
 
-/// `source:target[:options]`, or a target alone.
+/// Parses `source:target[:options]`, or a target alone.
 fn short_form(text: &str, driver: &str) -> Result<Wish> {
     let wrong = |why: &str| Error::invalid(format!("invalid volume specification: '{text}'{why}"));
     let parts: Vec<&str> = text.split(':').collect();
@@ -150,7 +150,7 @@ fn options(mode: &str, mounted: &mut Mounted) -> Result<()> {
     Ok(())
 }
 
-/// `--mount`. The caller puts the mount's type before an error.
+/// Parses a `--mount` entry. The caller prefixes errors with the mount's type.
 fn long_form(mount: &Mount) -> Result<Wish> {
     if mount.target.is_empty() {
         return Err(Error::invalid("field Target must not be empty"));
@@ -199,7 +199,7 @@ fn bind_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
                 "ReadOnlyForceRecursive conflicts with ReadOnlyNonRecursive",
             ));
         }
-        // What the host mounts later would arrive writable.
+        // With any other propagation, later host mounts would appear writable.
         if propagation != "rprivate" {
             return Err(Error::invalid(format!(
                 "ReadOnlyForceRecursive needs the propagation rprivate, not {propagation}"
@@ -273,7 +273,7 @@ fn volume_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
     })
 }
 
-/// A mount's place in the container.
+/// Validates and normalizes a mount's target path in the container.
 fn target(path: &str) -> Result<String> {
     if !path.starts_with('/') {
         return Err(Error::invalid(format!(
@@ -288,7 +288,7 @@ fn target(path: &str) -> Result<String> {
     }
 }
 
-/// The path without `.`, `..` and double slashes; always absolute.
+/// Returns the path without `.`, `..` and repeated slashes. The result is always absolute.
 pub(super) fn clean(path: &str) -> String {
     let mut cleaned = PathBuf::from("/");
     for part in Path::new(path).components() {
@@ -303,8 +303,7 @@ pub(super) fn clean(path: &str) -> String {
     cleaned.to_string_lossy().into_owned()
 }
 
-/// What this node has in place of Docker's socket and data, which tools mount by
-/// their usual paths.
+/// Maps Docker's socket and data paths, which tools commonly mount, to skep's equivalents.
 fn own_place(asked: &str, settings: &Settings) -> Option<String> {
     let own = match asked {
         "/var/run/docker.sock" | "/run/docker.sock" => settings.run_dir.join("skep.sock"),
@@ -319,8 +318,9 @@ fn own_place(asked: &str, settings: &Settings) -> Option<String> {
     Some(clean(&own.to_string_lossy()))
 }
 
-/// Whether Docker, or somebody, has something there. The short form has made an
-/// empty folder where there was nothing; but a volume may well be empty.
+/// Returns whether Docker or another program uses `path`. An empty directory does not count,
+/// because `-v` creates one for a missing source. A volume's `_data` directory counts even if
+/// empty.
 fn is_in_use(path: &Path) -> bool {
     match std::fs::read_dir(path) {
         Ok(mut inside) => path.ends_with("_data") || inside.next().is_some(),
@@ -329,14 +329,16 @@ fn is_in_use(path: &Path) -> bool {
 }
 
 impl Executor {
-    /// Where that is which a bind asks for: what is Docker's may be this node's.
+    /// Resolves a bind source. A Docker path that is not in use maps to skep's equivalent, if that
+    /// exists.
     pub(super) fn place_of(&self, asked: &str) -> String {
         own_place(asked, &self.0.settings)
             .filter(|own| !is_in_use(Path::new(asked)) && Path::new(own).exists())
             .unwrap_or_else(|| asked.to_owned())
     }
 
-    /// Makes the volumes of a request and binds them to the container.
+    /// Creates the volumes of a request and registers the container as their user. Returns all its
+    /// mounts.
     pub(super) fn make_mounts(
         &self,
         container: &str,
@@ -344,7 +346,7 @@ impl Executor {
     ) -> Result<Vec<Mounted>> {
         let mut mounts = Vec::new();
         let wishes = parse(create)?;
-        // All before the first volume is made: it would stay.
+        // Check all sources first, so that a failure leaves no new volume behind.
         wishes.iter().try_for_each(|wish| self.check_source(wish))?;
         for from in &create.host.volumes_from {
             for mount in self.mounts_of(from)? {
@@ -359,7 +361,7 @@ impl Executor {
             }
         }
         for wish in wishes {
-            // Another container's mount stands where the image has a volume.
+            // A `--volumes-from` mount replaces an image volume at the same target.
             let covered = |m: &Mounted| m.destination == wish.mounted.destination;
             if !mounts.iter().any(covered) {
                 mounts.push(self.make_mount(container, wish)?);
@@ -380,14 +382,14 @@ impl Executor {
         mounts.retain(|mount| mount.kind != "tmpfs");
         for mount in &mut mounts {
             mount.writable = writable.unwrap_or(mount.writable);
-            // Whose they are stays: they go with the first container.
+            // Anonymous volumes still belong to the original container and are removed with it.
             mount.anonymous = false;
             mount.copy_up = false;
         }
         Ok(mounts)
     }
 
-    /// Refuses what cannot be mounted as this node is.
+    /// Rejects a mount whose source or volume driver does not exist on this node.
     fn check_source(&self, wish: &Wish) -> Result<()> {
         if wish.must_exist {
             let source = self.place_of(&wish.mounted.source);
@@ -437,8 +439,8 @@ impl Executor {
         Ok(mounted)
     }
 
-    /// Fills empty volumes from the image, and mounts those that are mounts of
-    /// something else. Blocks.
+    /// Mounts the volumes that are backed by a mount, and fills empty volumes from the image.
+    /// Blocks.
     pub(super) fn populate(&self, mounts: &[Mounted], layers: &[PathBuf]) -> Result<()> {
         let mut view = None;
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
@@ -511,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn tools_find_the_node_where_they_look_for_docker() {
+    fn dockers_socket_and_data_paths_map_to_skeps() {
         let settings = Settings {
             json_logs: false,
             data_dir: "/data".into(),
@@ -531,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_folder_is_not_dockers() {
+    fn an_empty_directory_is_not_in_use_unless_it_is_a_volume() {
         let folder = std::env::temp_dir().join(format!("skep-places-{}", std::process::id()));
         let (socket, volume) = (folder.join("docker.sock"), folder.join("_data"));
         for made in [&socket, &volume] {
@@ -546,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn image_volumes_yield_to_the_users() {
+    fn user_mounts_replace_image_volumes() {
         let create = ContainerCreate {
             config: Config {
                 volumes: [

@@ -1,11 +1,11 @@
-//! Names for containers that were given none, and the rule for those that were.
+//! Generates container names and validates user-supplied ones.
 
 use crate::error::{Error, Result};
 
-/// Tries before digits are added: with a thousand containers, each of 3,600
-/// pairs is free in two cases of three.
+/// Attempts before a number is appended. With 1,000 containers, about two thirds of the 3,600
+/// combinations are free.
 const PLAIN_TRIES: usize = 6;
-/// Longest name, bytes: it is a DNS label part and a file name here and there.
+/// Maximum name length in bytes. Names are used in DNS names and file names.
 const NAME_BYTES_MAX: usize = 255;
 
 const MOODS: [&str; 60] = [
@@ -80,8 +80,8 @@ const PEOPLE: [&str; 60] = [
     "wu",
 ];
 
-/// A free name such as `merry_hopper`. `random` gives any number; after some
-/// tries a digit follows, as Docker does, so that it ends.
+/// Generates an unused name such as `merry_hopper`. `random` may return any number. After
+/// `PLAIN_TRIES` collisions a number is appended, as in Docker, which guarantees termination.
 pub(super) fn invent(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bool) -> String {
     let mut pick = |words: &[&'static str]| {
         let at = random() as usize % words.len();
@@ -94,7 +94,7 @@ pub(super) fn invent(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bo
             return name;
         }
     }
-    // The number of containers is finite, so this ends.
+    // This terminates because the number of containers is finite.
     let mut number = 1_u64;
     while taken(&format!("{name}{number}")) {
         number += 1;
@@ -102,7 +102,7 @@ pub(super) fn invent(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bo
     format!("{name}{number}")
 }
 
-/// Checks a name that a user gave; a leading slash is Docker's own.
+/// Validates a user-supplied name, and strips Docker's optional leading slash.
 pub(super) fn check(name: &str) -> Result<&str> {
     let name = name.strip_prefix('/').unwrap_or(name);
     let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -117,7 +117,7 @@ pub(super) fn check(name: &str) -> Result<&str> {
     Ok(name)
 }
 
-/// The refusal when a name has an owner.
+/// Returns the error for a name that another container uses.
 pub(super) fn conflict(name: &str, owner: &str) -> Error {
     Error::conflict(format!(
         "Conflict. The container name \"/{name}\" is already in use by container \"{owner}\". You have to remove (or rename) that container to be able to reuse that name."
@@ -130,7 +130,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn names_are_free_and_end() {
+    fn generated_names_are_valid_and_unique() {
         let mut seed = 7_u32;
         let mut taken = BTreeSet::new();
         for _ in 0..5000 {
@@ -147,13 +147,13 @@ mod tests {
     }
 
     #[test]
-    fn stuck_randomness_still_ends() {
+    fn name_generation_terminates_with_a_constant_rng() {
         let name = invent(|| 0, |name| name == "agile_ampere");
         assert_eq!(name, "agile_ampere1");
     }
 
     #[test]
-    fn rule_is_dockers() {
+    fn name_validation_matches_docker() {
         assert_eq!(check("/web-1.a_b").expect("is fine"), "web-1.a_b");
         for bad in ["", "a", "-a", "a b", "a/b", "ä1"] {
             assert!(check(bad).is_err(), "{bad}");

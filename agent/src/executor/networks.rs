@@ -1,5 +1,5 @@
-//! This node's networks as the API sees them, and containers that join or
-//! leave one while they live.
+//! The API's operations on this node's networks, including connecting and disconnecting existing
+//! containers.
 
 use super::container::Container;
 use super::record::Record;
@@ -11,7 +11,7 @@ use crate::network::{Live, NetworkView, Sandbox};
 use skep_control::model::{ContainerId, EndpointSettings, Labels, NetworkId, NetworkSpec};
 use std::sync::Arc;
 
-/// Networks that every node has and nobody removes.
+/// Networks that every node has and that cannot be removed.
 const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
 
 impl Executor {
@@ -38,7 +38,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Tells the network which fixed addresses exist, also those of stopped containers.
+    /// Reserves the static addresses of all standalone containers, including stopped ones.
     pub(super) async fn reserve_addresses(&self) {
         let mut fixed = Vec::new();
         for container in self.all() {
@@ -76,8 +76,8 @@ impl Executor {
         };
         let endpoints = &mut record.create.networking.endpoints_config;
         if endpoints.contains_key(&name) || endpoints.contains_key(id.as_str()) {
-            // As Docker does: clients that make sure look at who is on the
-            // network now, and there is nobody who does not run.
+            // Succeed for a stopped container, as Docker does. Clients check the network's member
+            // list first, and it includes only running containers.
             if !runs {
                 return Ok(());
             }
@@ -87,8 +87,8 @@ impl Executor {
             )));
         }
         endpoints.insert(name.clone(), wish.clone());
-        // Whoever left the last network is in none's mode. This one takes its
-        // place: else the next start would find the mode alone.
+        // A container that left its last network has mode `none`. Replace that, or the next start
+        // would use only the mode and ignore this network.
         if record.create.host.network_mode == "none" {
             endpoints.remove("none");
             record.create.host.network_mode = name.clone();
@@ -114,7 +114,7 @@ impl Executor {
     ) -> Result<()> {
         let container = match self.find(wanted) {
             Ok(container) => container,
-            // What is left of a container that is gone is gone with it.
+            // A removed container leaves no endpoint behind.
             Err(_) if force => {
                 self.0.network.network(network).await?;
                 return Err(Error::not_found(format!("endpoint {wanted} not found")));
@@ -143,7 +143,7 @@ impl Executor {
             )));
         }
         if by_mode {
-            // Another of its networks becomes the first; without one, none.
+            // Another of its networks becomes the primary one, or `none` if there is no other.
             host.network_mode = endpoints
                 .keys()
                 .next()
@@ -162,8 +162,8 @@ impl Executor {
             .await
     }
 
-    /// Keeps what a container's networks are from now on, and tells it;
-    /// `sandbox`: as it stands in them when it runs.
+    /// Stores a container's updated record and publishes the network event. `sandbox` is its new
+    /// network state, if it is running.
     async fn keep_membership(
         &self,
         container: &Arc<Container>,
@@ -181,14 +181,14 @@ impl Executor {
         Ok(())
     }
 
-    /// A running container's network changed: its files and what a restarted
-    /// agent must know follow.
+    /// Applies a running container's new network state: rewrites its `hosts` and `resolv.conf`, and
+    /// the record that a restarted agent reads.
     pub(super) async fn replace_sandbox(&self, container: &Arc<Container>, sandbox: Sandbox) {
         let folder = self.run_folder(container.id.as_str());
         let attach = super::start::wish(&container.life().record);
         container.life().sandbox = sandbox.clone();
         let written = crate::threads::unblock(move || {
-            // In place: the container has the very files mounted.
+            // Write in place, because these files are bind-mounted into the container.
             for (name, text) in [
                 ("hosts", &sandbox.hosts),
                 ("resolv.conf", &sandbox.resolv_conf),

@@ -1,18 +1,19 @@
-//! What a shim that was killed leaves: processes of its own making that wait
-//! for it for ever, and hold what the container's next start needs.
+//! Kills the helper processes that a killed shim leaves behind. They would wait for it forever, and
+//! hold resources that the container's next start needs.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::time::Duration;
 
-/// How a shim's process calls itself; its last word is the container's id.
+/// The `argv[0]` of a shim process. Its last argument is the container ID.
 const SHIM: &[u8] = b"skep-shim";
-/// A killed process is gone in a millisecond or is stuck in the kernel.
+/// Number of checks after the kill. A killed process exits within a millisecond, unless it is stuck
+/// in the kernel.
 const DEATH_TRIES: u32 = 50;
 const DEATH_PAUSE: Duration = Duration::from_millis(10);
 
-/// Kills every shim process of a container. To be called only when its run is
-/// over for the executor. Blocks.
+/// Kills all shim processes of a container. Call it only once the executor considers the run to be
+/// over. Blocks.
 pub(super) fn kill(id: &str) {
     for _ in 0..DEATH_TRIES {
         let pids = processes(id);
@@ -24,14 +25,14 @@ pub(super) fn kill(id: &str) {
                 "container {id}: killing process {}, which its shim left",
                 pid.as_raw_nonzero()
             );
-            // It may be gone by now.
+            // The process may have exited already.
             let _ = kill_process(pid, Signal::KILL);
         }
         std::thread::sleep(DEATH_PAUSE);
     }
 }
 
-/// Whether a process is a shim of the container.
+/// Returns whether `pid` is a shim process of the container `id`.
 pub(super) fn is_shim(pid: &str, id: &str) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline"));
     is_of(&line.unwrap_or_default(), id)
@@ -52,7 +53,7 @@ fn processes(id: &str) -> Vec<Pid> {
     found
 }
 
-/// `skep-shim shim ID`, zero-separated as the kernel shows it.
+/// Returns whether a NUL-separated command line is `skep-shim shim ID`.
 fn is_of(line: &[u8], id: &str) -> bool {
     let mut words = line.split(|byte| *byte == 0);
     words.next() == Some(SHIM) && words.nth(1) == Some(id.as_bytes())
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_this_containers_shims_are_meant() {
+    fn matches_only_the_shims_of_the_given_container() {
         assert!(is_of(b"skep-shim\0shim\0abc\0", "abc"));
         assert!(!is_of(b"skep-shim\0shim\0abcd\0", "abc"));
         assert!(!is_of(b"sh\0shim\0abc\0", "abc"));

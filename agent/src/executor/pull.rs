@@ -1,6 +1,5 @@
-//! An image that a task needs and that this node has not: from its registry,
-//! when nobody nearer has it. And what of the images here is in use, for the
-//! store to make room among the others.
+//! Pulls a task's image from its registry when no node has it. Also reports which images are in
+//! use, so that the store can garbage collect the rest.
 
 use super::Executor;
 use super::ask::Ask;
@@ -17,23 +16,23 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Images that come at once: more only make all of them late.
+/// Maximum number of concurrent pulls. More would only delay all of them.
 const PULLS_AT_ONCE: usize = 3;
-/// So long nobody waits again for a registry that did not answer.
+/// How long pulls fail immediately after a registry did not respond.
 const SILENCE: Duration = Duration::from_secs(10);
 /// Longest `Retry-After` that tasks obey: the window of Docker Hub's pull allowance.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
-/// Between two looks at how full the card is.
+/// Interval between disk usage checks.
 const TIDY_EVERY: Duration = Duration::from_secs(300);
 
-/// Images on their way, and registries that gave no answer: when, and what was
-/// seen of them.
+/// The state of registry pulls: a concurrency limit, and the time and error of each registry that
+/// recently failed to respond.
 pub(super) struct Pulls {
     places: Semaphore,
     silent: Mutex<BTreeMap<String, (Instant, Error)>>,
-    /// Until when a registry asked an account to wait, and its refusal.
+    /// The end of each account's `Retry-After` period, and the registry's error.
     throttled: Mutex<BTreeMap<Account, (Instant, Error)>>,
-    /// Services whose images they are, each as often as there is one.
+    /// The IDs of services whose images are being pulled, with one entry per pull.
     services: Mutex<Vec<String>>,
 }
 
@@ -51,7 +50,7 @@ impl Default for Pulls {
     }
 }
 
-/// An image of a service's is on its way, until this is dropped.
+/// A guard that marks a service as having a pull in progress.
 struct Comes {
     executor: Executor,
     service: String,
@@ -79,7 +78,7 @@ impl Pulls {
         self.services.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why a registry need not be asked just now.
+    /// Returns the error of a registry that failed to respond within the last `SILENCE`.
     fn silence(&self, registry: &str) -> Option<Error> {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         silent.retain(|_, (since, _)| since.elapsed() < SILENCE);
@@ -104,10 +103,10 @@ impl Pulls {
 }
 
 impl Executor {
-    /// The image of a task's container, `absent` here.
+    /// Pulls the image of a task's container. `absent` is the error from the failed lookup.
     ///
     /// # Errors
-    /// Docker's `No such image`, with the registry's reason.
+    /// Returns Docker's `No such image`, followed by the registry's error.
     pub(super) async fn pull_image(
         &self,
         task: &TaskId,
@@ -119,7 +118,7 @@ impl Executor {
             return Err(absent);
         };
         let place = self.pull_place(task).await?;
-        // Another task may have had it come.
+        // Another task may have pulled it in the meantime.
         let here = self.find_image(name, None).await;
         if here.is_ok() {
             return here;
@@ -138,7 +137,7 @@ impl Executor {
         self.find_image(name, None).await
     }
 
-    /// Waits for a place among the images that come at once.
+    /// Waits for one of the `PULLS_AT_ONCE` permits. Fails if the task is no longer desired.
     pub(super) async fn pull_place(&self, task: &TaskId) -> Result<SemaphoreGuard<'_>> {
         let place = async { Ok(self.pull_places().acquire().await) };
         let unwanted = async { Err(self.overtaken(task).await) };
@@ -149,7 +148,7 @@ impl Executor {
         &self.0.pulls.places
     }
 
-    /// Resolves when a task is not wanted any more.
+    /// Resolves when a task is no longer desired.
     pub(super) async fn overtaken(&self, task: &TaskId) -> Error {
         while !self.is_overtaken(task) {
             smol::Timer::after(LOOK).await;
@@ -171,7 +170,7 @@ impl Executor {
         if let Some((_, refusal)) = self.0.pulls.throttled().get(&account) {
             return Err(refusal.clone());
         }
-        // It may have no container here at the moment, and go back all the same.
+        // Protect the service's rollback image, even if it has no container here right now.
         let _comes = Comes::new(self, service);
         log::info!("image {name}: asking its registry");
         let (executor, task, asked) = (self.clone(), task.clone(), name.to_owned());
@@ -205,8 +204,7 @@ impl Executor {
         .await
     }
 
-    /// What the service's images are pulled with from a registry, if it was made
-    /// with a login there.
+    /// Fetches the service's credentials for `registry` from the managers, if it has any.
     async fn login(&self, service: &str, registry: &str) -> Option<Login> {
         match self.0.files.ask(&FileId::from(service)).await {
             Ok(content) => login_for(registry, &content.data),
@@ -217,8 +215,9 @@ impl Executor {
         }
     }
 
-    /// Has the store make room among images that no container here is made of,
-    /// nor its service would go back to. Called once, when all are known.
+    /// Starts garbage collection of images that no container here uses and that no service here
+    /// would roll back to. `mark` is the disk usage threshold. Call it once, after all containers
+    /// are adopted.
     pub(crate) fn keep_images(&self, mark: u8) {
         let mut all = self.all();
         all.sort_by_key(|container| container.life().record.created);
@@ -236,12 +235,13 @@ impl Executor {
         crate::threads::spawn(tidy(self.0.images.clone())).detach();
     }
 
-    /// Whether others would miss an image that is to go. Waits for them.
+    /// Returns whether the cluster still needs an image that is about to be evicted. Blocks until
+    /// the response arrives.
     fn is_missed(&self, image: Digest) -> bool {
         let (answer, told) = bounded(1);
         let ask = Ask::Missed { image, answer };
         let asked = self.0.files.asks.send_blocking(ask);
-        // An agent that stops lets nothing go.
+        // If the agent is stopping, keep the image.
         asked.is_err() || told.recv_blocking().unwrap_or(true)
     }
 
@@ -257,15 +257,15 @@ impl Executor {
         in_use
     }
 
-    /// A container is made of an image. May wait for the store.
+    /// Records that a container uses `image`. May block on the store.
     pub(super) fn note_image(&self, image: &Digest, labels: &Labels) {
         let service = labels.get(SERVICE_ID_LABEL).map_or("", String::as_str);
         self.0.images.note_use(image, service);
     }
 }
 
-/// A service's login, unless it is another registry's: its image may have come
-/// from there when it was made, and a password is for nobody else.
+/// Parses a service's credentials, and returns them only if they are for `registry`. The service
+/// may have been created with another registry, whose password must not be sent elsewhere.
 fn login_for(registry: &str, kept: &[u8]) -> Option<Login> {
     let login: Login = serde_json::from_slice(kept).ok()?;
     if !login.is_for(registry) {
@@ -279,7 +279,7 @@ fn login_for(registry: &str, kept: &[u8]) -> Option<Login> {
     Some(login)
 }
 
-/// Other things fill a card, too: now and then the store looks.
+/// Runs image garbage collection periodically, because other data can fill the disk too.
 async fn tidy(images: Store) {
     loop {
         let store = images.clone();
@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_services_login_goes_to_no_other_registry() {
+    fn a_services_credentials_are_not_sent_to_another_registry() {
         let kept = br#"{"username":"ann","password":"x","serveraddress":"reg.lan:5000"}"#;
         let login = login_for("reg.lan:5000", kept).expect("it is for that one");
         assert_eq!(login.username, "ann");

@@ -1,8 +1,7 @@
-//! What is kept of a container, and how its state may change.
+//! The stored data of a container, and its state machine. No I/O and no clock.
 //!
-//! Two files: the record (what it is; written at create, rename and update)
-//! and the state (what became of it; small, written when it changes). Pure: no
-//! clock and no disk here.
+//! The record is the container's configuration, written on create, rename and update. The
+//! state is small and is written whenever it changes.
 //!
 //! ```text
 //!             start            exit (no restart)
@@ -22,10 +21,10 @@ use skep_control::model::{
 };
 use std::path::PathBuf;
 
-/// Exit code of a container whose end nobody saw: the machine went down.
+/// Exit code of a container whose exit was not observed, because the host went down.
 pub(super) const UNSEEN_EXIT: i64 = 255;
 
-/// What a container is.
+/// A container's stored configuration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -41,13 +40,13 @@ pub(crate) struct Record {
     pub(crate) args: Vec<String>,
     pub(crate) platform: String,
     pub(crate) mounts: Vec<Mounted>,
-    /// The service's task that it runs, if it is no standalone one.
+    /// The swarm task that the container runs. `None` for a standalone container.
     pub(crate) task: Option<TaskId>,
     /// Ports that the task publishes on this node (`mode=host`).
     pub(crate) host_ports: Vec<PortConfig>,
-    /// Where its secrets and configs are to be, in the order of their files.
+    /// The target paths of its secrets and configs, in the order of their numbered files.
     pub(crate) files: Vec<PathBuf>,
-    /// It runs on a lease, see [`crate::shim::Lease`].
+    /// Whether it may run only while a lease is valid. See [`crate::shim::Lease`].
     pub(crate) is_fenced: bool,
 }
 
@@ -57,21 +56,21 @@ pub(crate) struct Record {
 pub(crate) struct Mounted {
     /// `bind`, `volume`, `tmpfs`.
     pub(crate) kind: String,
-    /// The volume.
+    /// The volume's name.
     pub(crate) name: String,
     pub(crate) source: String,
     pub(crate) destination: String,
-    /// What the short form said after the last colon.
+    /// The options after the last colon of the `-v` form.
     pub(crate) mode: String,
     pub(crate) writable: bool,
     pub(crate) propagation: String,
-    /// Made for this container alone.
+    /// Whether the volume was created for this container only.
     pub(crate) anonymous: bool,
-    /// An empty volume takes the image's content.
+    /// Whether an empty volume is filled with the image's content.
     pub(crate) copy_up: bool,
-    /// Part of a volume.
+    /// The path inside the volume to mount.
     pub(crate) subpath: String,
-    /// Without what is mounted below the source.
+    /// Whether mounts below the source are excluded.
     pub(crate) non_recursive: bool,
     /// Mount options of a tmpfs.
     pub(crate) options: Vec<String>,
@@ -98,7 +97,7 @@ impl Mounted {
     }
 }
 
-/// [`ContainerStatus`] with a form on disk.
+/// The serializable form of [`ContainerStatus`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Status {
@@ -113,7 +112,7 @@ pub(crate) enum Status {
     Dead,
 }
 
-/// What became of a container.
+/// A container's runtime state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct State {
@@ -124,13 +123,13 @@ pub(crate) struct State {
     pub(crate) error: String,
     pub(crate) started_at: WallTime,
     pub(crate) finished_at: WallTime,
-    /// Starts by the restart policy since a user last started it.
+    /// The number of restarts by the restart policy since a user last started the container.
     pub(crate) restart_count: u64,
-    /// A user stopped it: no restart policy brings it back, save `always`
-    /// when the agent starts.
+    /// A user stopped the container. No restart policy restarts it, except `always` when the agent
+    /// starts.
     pub(crate) stopped_by_user: bool,
-    /// The agent ended this run of a task with itself, or with the machine:
-    /// whatever its exit code says, its work is not done.
+    /// The agent stopped this run of a task because the agent or the host was shutting down. The
+    /// task is not complete, regardless of its exit code.
     pub(crate) cut_off: bool,
 }
 
@@ -148,7 +147,7 @@ impl State {
         matches!(self.status, Status::Running | Status::Paused)
     }
 
-    /// May it be started? `by_user`: also ends a pending restart's count.
+    /// Checks that the container can be started.
     pub(crate) fn check_start(&self) -> Result<()> {
         match self.status {
             Status::Running => Err(Error::not_modified("container is running")),
@@ -173,8 +172,7 @@ impl State {
         };
     }
 
-    /// The start failed. A container that never ran stays created, as Docker
-    /// leaves it.
+    /// Records a failed start. As in Docker, a container that never ran stays in the created state.
     pub(crate) fn failed(&mut self, code: i64, error: &str) {
         if self.status != Status::Created {
             self.status = Status::Exited;
@@ -195,7 +193,7 @@ impl State {
         self.finished_at = exit.at;
     }
 
-    /// It ran, and nobody knows how it ended.
+    /// Records an exit whose status is unknown.
     pub(crate) fn lost(&mut self, at: WallTime) {
         self.exited(&Exit {
             code: UNSEEN_EXIT,
@@ -204,8 +202,8 @@ impl State {
         });
     }
 
-    /// Whether a standalone container is to come back after this exit; when,
-    /// the engine says.
+    /// Returns whether a standalone container's restart policy restarts it after this exit. The
+    /// engine decides when.
     pub(crate) fn will_restart(&self, policy: &HostRestartPolicy) -> bool {
         let tries_left = policy.maximum_retry_count <= 0
             || i64::try_from(self.restart_count).is_ok_and(|n| n < policy.maximum_retry_count);
@@ -248,7 +246,7 @@ impl State {
         }
     }
 
-    /// May something be run in it?
+    /// Checks that an exec can run in the container.
     pub(crate) fn check_exec(&self, id: &str) -> Result<()> {
         match self.status {
             Status::Running => Ok(()),
@@ -262,7 +260,7 @@ impl State {
         }
     }
 
-    /// Marks it for removal. `name` has no slash.
+    /// Marks the container for removal. `name` has no leading slash.
     pub(crate) fn remove(&mut self, name: &str, force: bool) -> Result<()> {
         let refuse = |what: &str| {
             Err(Error::conflict(format!(
@@ -313,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_from_created_to_removed() {
+    fn state_transitions_from_created_to_removed() {
         let mut state = State::default();
         state.check_start().expect("created ones start");
         state.started(7, WallTime(1));
@@ -379,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ran_at_a_reboot_exited_255() {
+    fn a_container_running_at_a_reboot_exits_with_255() {
         let mut state = running();
         state.lost(WallTime(9));
         assert_eq!(
@@ -389,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_was_cut_off_stays_so_until_the_next() {
+    fn cut_off_persists_until_the_next_start() {
         let mut state = running();
         state.cut_off = true;
         state.exited(&Exit::default());

@@ -1,4 +1,4 @@
-//! The end of a container's record: processes, folders, anonymous volumes.
+//! Removes a container: its processes, record, directories and anonymous volumes.
 
 use super::Executor;
 use super::container::Container;
@@ -10,11 +10,11 @@ use skep_control::worker::Observation;
 use std::sync::Arc;
 
 impl Executor {
-    /// Erases a container for a user.
+    /// Removes a container at a user's request.
     pub(crate) async fn remove(&self, wanted: &str, options: RemoveOptions) -> Result<()> {
         let container = self.find(wanted)?;
         if options.force {
-            // Before the lock: a stop with a long grace may hold it.
+            // Kill before locking, because a stop with a long grace period may hold the lock.
             self.kill_first(&container).await;
         }
         let _serial = container.serial.lock().await;
@@ -23,12 +23,12 @@ impl Executor {
 
     async fn kill_first(&self, container: &Arc<Container>) {
         if container.life().state.is_running() {
-            // The lock's holder waits for this exit; a failure is told later.
+            // The lock's holder is waiting for this exit. A failure is reported later.
             let _ = self.kill(container.id.as_str(), "KILL").await;
         }
     }
 
-    /// The caller holds `serial`.
+    /// Removes a container. The caller must hold `serial`.
     pub(super) async fn remove_locked(
         &self,
         container: &Arc<Container>,
@@ -46,8 +46,7 @@ impl Executor {
         if matches!(before, Status::Running | Status::Paused) {
             container.life().stays = true;
             if let Err(error) = self.kill_locked(container).await {
-                // When it ends after all, the engine is to hear of it, and has
-                // it removed.
+                // If it exits later, the engine must be notified so that it removes the container.
                 container.life().stays = false;
                 return Err(error);
             }
@@ -81,10 +80,10 @@ impl Executor {
             let folder = &container.folder;
             let durability = container.life().durability();
             let id = container.id.as_str();
-            // Apart only when a shim was killed while it mounted them.
+            // The directories are still moved apart only if a shim was killed while mounting them.
             let _ = crate::shim::rootfs::Own::of(folder).join();
             if let Err(error) = executor.0.ledger.remove(id, durability) {
-                // On a full card, what the container wrote makes the room.
+                // The disk may be full, so free the container's files and try again.
                 log::warn!("container {id}: {error}: its files go first");
                 let _ = disk::remove_tree(folder);
                 executor.0.ledger.remove(id, durability)?;
@@ -94,8 +93,7 @@ impl Executor {
             executor.0.files.drop_of(id);
             match disk::remove_tree(folder) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                    // The container is gone all the same; the next start
-                    // tries again.
+                    // The container is removed anyway. The next agent start retries the deletion.
                     log::warn!("{}", disk::failure("remove", folder, &e));
                 }
                 _ => {}
@@ -105,7 +103,7 @@ impl Executor {
         .await
     }
 
-    /// Unbinds a container's volumes; its anonymous ones go with it.
+    /// Releases a container's volumes, and removes its anonymous ones if `with_anonymous` is set.
     fn release_volumes(&self, container: &Container, with_anonymous: bool) {
         let mounts = container.life().record.mounts.clone();
         self.0.volumes.release(container.id.as_str());
@@ -115,7 +113,7 @@ impl Executor {
         {
             match self.0.volumes.remove(&mount.name) {
                 Ok(()) => self.tell_volume(&mount.name, "destroy"),
-                // Another container took it over by `--volumes-from`.
+                // Another container uses it through `--volumes-from`.
                 Err(error) if error.kind == Kind::Conflict => {}
                 Err(error) if error.kind == Kind::NotFound => {}
                 Err(error) => log::warn!("volume {}: {error}", mount.name),
@@ -123,7 +121,7 @@ impl Executor {
         }
     }
 
-    /// `--rm`: goes as soon as nobody works on it.
+    /// Removes a `--rm` container in the background, once no other operation holds it.
     pub(super) fn remove_later(&self, container: Arc<Container>) {
         let executor = self.clone();
         crate::threads::spawn(async move {
@@ -134,7 +132,7 @@ impl Executor {
             };
             match executor.remove_locked(&container, options).await {
                 Ok(()) => {}
-                // A user was faster, or started it again.
+                // A user has already removed or restarted it.
                 Err(error) if error.kind == Kind::Conflict => {}
                 Err(error) => log::error!("container {}: {error}", container.id),
             }

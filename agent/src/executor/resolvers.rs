@@ -1,7 +1,8 @@
-//! Keeps each running container's `/etc/resolv.conf` in step with the node's.
+//! Keeps each running container's `/etc/resolv.conf` in sync with the node's.
 //!
-//! Containers may start before DHCP has answered, and a board may move to another
-//! network. Invariant: a file that the container has edited is left alone.
+//! Containers may start before DHCP has completed, and a node may move to another network.
+//!
+//! Invariant: a file that the container has edited is not changed.
 
 use super::Executor;
 use super::container::Container;
@@ -15,14 +16,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks at the node's files.
+/// Poll interval for the node's resolver files.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 impl Executor {
-    /// Runs as long as the agent does.
+    /// Polls for resolver changes for the lifetime of the agent.
     pub(crate) async fn follow_resolvers(self) {
-        // The runs that were compared with `seen`. One that was starting during a
-        // change is not among them, and has its turn in the next round.
+        // `done` holds the runs that are up to date with `seen`. A container that was starting
+        // during a change is not in it, and is handled in the next round.
         let (mut seen, mut done) = (Vec::new(), BTreeSet::new());
         loop {
             smol::Timer::after(LOOK_EVERY).await;
@@ -48,7 +49,7 @@ impl Executor {
         }
     }
 
-    /// Returns false if the container is busy.
+    /// Updates one container's `resolv.conf`. Returns false if the container is busy.
     async fn renew_resolvers(&self, container: &Arc<Container>) -> bool {
         let Some(_serial) = container.serial.try_lock() else {
             return false;
@@ -74,7 +75,8 @@ impl Executor {
 fn rewrite(folder: &Path, before: &str, live: &Live) -> Result<()> {
     let (path, text) = (folder.join("resolv.conf"), &live.sandbox.resolv_conf);
     if std::fs::read(&path).is_ok_and(|found| found == before.as_bytes()) {
-        // In place, as the file is bind-mounted, and never empty in between.
+        // Overwrite in place, because the file is bind-mounted. Truncate last, so it is never
+        // empty.
         let written = OpenOptions::new().write(true).open(&path).and_then(|file| {
             file.write_all_at(text.as_bytes(), 0)?;
             file.set_len(text.len() as u64)

@@ -1,10 +1,9 @@
-//! A container's or an image's file system, seen from the agent.
+//! Gives the agent access to a container's or an image's file system.
 //!
-//! Owns the way in: an open root folder below which every path is resolved as
-//! the container would (`openat2` with `RESOLVE_IN_ROOT`), so that no link in
-//! it leads out. A stopped container's overlay is mounted in a mount namespace
-//! that ends with the thread that made it: the open folder keeps the mount
-//! alive, nobody else sees it, and nothing is left to clean up after a crash.
+//! A `Root` is an open directory in which paths resolve as they would in the container (`openat2`
+//! with `RESOLVE_IN_ROOT`), so symlinks cannot escape it. A stopped container's overlay is mounted
+//! in the private mount namespace of a short-lived thread. The open directory keeps the mount
+//! alive, no other process sees it, and a crash leaves nothing to clean up.
 
 use super::Executor;
 use super::container::Container;
@@ -21,16 +20,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// The kernel takes one page of mount options.
+/// The kernel accepts at most one page of mount options.
 const OPTIONS_BYTES_MAX: usize = 4095;
 
-/// Overlay's work folder of a stopped container that somebody looks at.
+/// The overlay work directory used when the agent mounts a stopped container.
 const VIEW_WORK: &str = "view";
 
-/// An open root folder.
+/// An open root directory.
 pub(super) struct Root {
     fd: OwnedFd,
-    /// Of a stopped container: it does not start while this is open.
+    /// For a stopped container, a lock that prevents it from starting while the root is open.
     _quiet: Option<MutexGuardArc<()>>,
 }
 
@@ -58,7 +57,7 @@ impl Root {
         open_below(&self.fd, path, flags | OFlags::CLOEXEC, mode)
     }
 
-    /// The folder at a path; `None` when there is no folder there.
+    /// Opens the directory at `path`, or returns `None` if there is none.
     pub(super) fn folder(&self, path: &Path) -> Option<Entry> {
         let fd = self.open(path, OFlags::PATH | OFlags::DIRECTORY).ok()?;
         Some(Entry { fd })
@@ -66,15 +65,15 @@ impl Root {
 }
 
 impl Entry {
-    /// A name of it for calls that take a path.
+    /// Returns a `/proc/self/fd` path to the entry, for calls that take a path.
     pub(super) fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}/", self.fd.as_raw_fd()))
     }
 }
 
 impl Executor {
-    /// The container's root: its process's own while it runs, its overlay
-    /// otherwise. Blocks.
+    /// Opens the container's root: its init process's root if it is running, or else a private
+    /// mount of its overlay. Blocks.
     pub(super) fn root_of(&self, container: &Container) -> Result<Root> {
         let stopped = container.release.lock_arc_blocking();
         let (pid, layers) = {
@@ -93,8 +92,8 @@ impl Executor {
         }
     }
 
-    /// What a container changed, as overlayfs keeps it. One that runs may end and
-    /// be removed while this is open: its replacement does not wait. Blocks.
+    /// Opens the container's overlay upper directory. A running container may exit and be removed
+    /// while this is open, so that its replacement does not have to wait. Blocks.
     pub(super) fn upper_of(&self, container: &Container) -> Result<Root> {
         let stopped = container.release.lock_arc_blocking();
         let (runs, layers) = {
@@ -108,7 +107,7 @@ impl Executor {
         })
     }
 
-    /// Makes sure that the layers of a container are known.
+    /// Loads the container's layer directories, unless they are known already.
     pub(super) async fn know_layers(&self, container: &Container) -> Result<()> {
         let image = {
             let life = container.life();
@@ -123,8 +122,9 @@ impl Executor {
     }
 }
 
-/// What is at a path below a folder of the host, found so that it stays there; the
-/// folder itself for an empty one. Its name may lead elsewhere a moment later.
+/// Opens `below` inside the host directory `folder`, without letting symlinks escape it. An empty
+/// path opens `folder` itself. Use the descriptor and not the path, whose target may change at any
+/// time.
 pub(super) fn inside(folder: &Path, below: &Path) -> Result<Root> {
     let failed = |e: rustix::io::Errno| {
         crate::disk::failure("cannot access subpath", &folder.join(below), &e.into())
@@ -140,13 +140,13 @@ fn open_root(path: &Path) -> Result<Root> {
     Ok(Root::of(fd))
 }
 
-/// What a container's first process has for its root. The kernel may have given
-/// its number to another by now, one of the node's: only a child of the
-/// container's shim is it.
+/// Opens the root of a container's init process. The PID may have been reused by a host process, so
+/// this checks that its parent is the container's shim.
 fn of_process(pid: u32, id: &str) -> Result<Root> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let find = || -> std::io::Result<Option<OwnedFd>> {
-        // Once open it stays this process's, and is empty when that has ended.
+        // This descriptor stays bound to the process even if the PID is reused, and is empty after
+        // its exit.
         let process = rustix::fs::open(format!("/proc/{pid}"), flags, Mode::empty())?;
         let read = OFlags::RDONLY | OFlags::CLOEXEC;
         let status = rustix::fs::openat(&process, "status", read, Mode::empty())?;
@@ -166,7 +166,7 @@ fn of_process(pid: u32, id: &str) -> Result<Root> {
     }
 }
 
-/// An image's file system, to be read only. Blocks.
+/// Opens an image's file system for reading. Blocks.
 pub(super) fn of_image(layers: &[PathBuf]) -> Result<Root> {
     match layers {
         [] => Err(Error::internal("the image has no layers")),
@@ -175,19 +175,19 @@ pub(super) fn of_image(layers: &[PathBuf]) -> Result<Root> {
     }
 }
 
-/// A stopped container's file system. Blocks.
+/// Mounts and opens a stopped container's file system. Blocks.
 fn of_container(layers: &[PathBuf], folder: &Path) -> Result<Root> {
     make_upper(folder, layers)?;
-    // Not where a run has it: that tells of a run.
+    // Use a separate work directory: the normal one is evidence that the container has run.
     let work = folder.join(VIEW_WORK);
     std::fs::create_dir_all(&work).map_err(|e| crate::disk::failure("mkdir", &work, &e))?;
     let upper = folder.join(UPPER);
     mounted(options(layers, Some((&upper, &work)))?, layers)
 }
 
-/// Makes the places that the runtime mounts on, as a layer to lie below all of
-/// an image: what the image has of them counts, and what it lacks need not be
-/// made in every container's own folder, at four blocks of a card each.
+/// Creates a layer that holds the runtime's mount points and goes below all image layers. The
+/// image's own entries take precedence. Missing ones then need not be created in each container's
+/// upper directory, at four disk blocks each.
 pub(super) fn make_places(layer: &Path) -> Result<()> {
     let failed = |path: &Path, e: &std::io::Error| crate::disk::failure("mkdir", path, e);
     for folder in ["dev", "proc", "sys", "etc"] {
@@ -200,8 +200,8 @@ pub(super) fn make_places(layer: &Path) -> Result<()> {
             std::fs::File::create(&path).map_err(|e| failed(&path, &e))?;
         }
     }
-    // Docker's init layer has these too. A full disk must not keep an upgraded
-    // agent from starting for their sake.
+    // Docker's init layer has these too. Only log errors: on a full disk, they must not prevent an
+    // upgraded agent from starting.
     let mut marker = std::fs::File::options();
     std::os::unix::fs::OpenOptionsExt::mode(marker.write(true).create_new(true), 0o755);
     let made = [
@@ -216,14 +216,15 @@ pub(super) fn make_places(layer: &Path) -> Result<()> {
     Ok(())
 }
 
-/// An image's layers with the places below them.
+/// Returns an image's layers with the mount point layer added as the lowest.
 pub(super) fn with_places(places: PathBuf, layers: &[PathBuf]) -> Vec<PathBuf> {
     std::iter::once(places)
         .chain(layers.iter().cloned())
         .collect()
 }
 
-/// Overlay's options, with layers relative to [`common`]: a page holds more.
+/// Builds the overlay mount options. Layer paths are relative to [`common`], so that more fit into
+/// one page.
 fn options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString> {
     let base = common(layers);
     let escaped = |path: &Path| -> Vec<u8> {
@@ -258,7 +259,7 @@ fn options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString>
     CString::new(text).map_err(|_| Error::internal("a layer's path holds a zero byte"))
 }
 
-/// The folder that all layers are in.
+/// Returns the deepest directory that contains all layers.
 fn common(layers: &[PathBuf]) -> PathBuf {
     let mut base = layers
         .first()
@@ -269,16 +270,16 @@ fn common(layers: &[PathBuf]) -> PathBuf {
     base
 }
 
-/// Mounts an overlay where nobody else sees it.
+/// Mounts an overlay in a private mount namespace and opens its root.
 fn mounted(options: CString, layers: &[PathBuf]) -> Result<Root> {
     let base = common(layers);
-    // Over the layers' own parent: only this thread's namespace shows it.
+    // Mount over the layers' parent directory. Only the new thread's namespace sees that.
     let place = base.clone();
     let thread = std::thread::Builder::new()
         .name("view".into())
         .spawn(move || {
-            // SAFETY: only this thread's own view of the file system changes: its
-            // root, working folder and mounts. It ends right after.
+            // SAFETY: this unshares only this thread's root, working directory and mounts, and the
+            // thread exits right afterwards.
             unsafe {
                 rustix::thread::unshare_unsafe(UnshareFlags::FS | UnshareFlags::NEWNS)?;
             }
@@ -297,14 +298,14 @@ fn mounted(options: CString, layers: &[PathBuf]) -> Result<Root> {
     Ok(Root::of(fd))
 }
 
-/// Makes the folder of what a container changes, unless it is there.
+/// Creates the container's overlay upper directory, unless it exists.
 pub(super) fn make_upper(folder: &Path, layers: &[PathBuf]) -> Result<()> {
     let upper = folder.join(UPPER);
     match std::fs::create_dir(&upper) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => return Ok(()),
         made => made.map_err(|e| disk::failure("mkdir", &upper, &e))?,
     }
-    // The overlay's root has the upper folder's owner and mode: the image's.
+    // The overlay's root takes its owner and mode from the upper directory, so copy the image's.
     let Some(top) = layers.last() else {
         return Ok(());
     };

@@ -1,8 +1,8 @@
-//! Signals by name or number, as Docker reads them.
+//! Parses signal names and numbers as Docker does.
 
 use crate::error::{Error, Result};
 
-/// Names without `SIG`, by the numbers that Linux has on all of skep's targets.
+/// Signal names without `SIG`, with the numbers that Linux uses on all of skep's targets.
 const NAMES: [(&str, i32); 37] = [
     ("ABRT", 6),
     ("ALRM", 14),
@@ -42,13 +42,13 @@ const NAMES: [(&str, i32); 37] = [
     ("RTMAX", 64),
     ("UNUSED", 31),
 ];
-/// The highest number.
+/// The highest signal number.
 const LAST: i32 = 64;
 
 pub(super) const KILL: i32 = 9;
 pub(super) const TERM: i32 = 15;
 
-/// `TERM`, `sigterm`, `15`, `RTMIN+3`.
+/// Parses a signal such as `TERM`, `sigterm`, `15` or `RTMIN+3`.
 pub(super) fn parse(text: &str) -> Result<i32> {
     let invalid = || Error::invalid(format!("invalid signal: {text}"));
     if let Ok(number) = text.parse::<i32>() {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_numbers() {
+    fn parses_signal_names_and_numbers() {
         for (text, number) in [
             ("TERM", 15),
             ("sigkill", 9),
