@@ -26,7 +26,7 @@ pub(crate) fn active() -> Vec<String> {
     names.filter(|name| is_wireless(name)).collect()
 }
 
-/// Returns whether power saving is on, as `iw` reports it; `None`: it does not.
+/// Returns whether power saving is on, or `None` if `iw` does not report it.
 pub(crate) fn saves_power(interface: &str) -> Option<bool> {
     // Debian keeps it outside the PATH of ordinary users.
     let output = ["iw", "/usr/sbin/iw"].into_iter().find_map(|iw| {

@@ -1,12 +1,12 @@
 //! Filters a worker's gossip when the swarm's worker access is not `full`.
 //!
-//! Routes are built from what each node gossips about itself. The leader
-//! therefore tells all nodes which services and addresses it gave to each worker,
-//! and they drop whatever else a worker claims.
+//! Routes are built from what each node gossips about itself. The leader therefore sends all nodes
+//! the services and addresses that it assigned to each worker, and they drop any other claims of
+//! that worker.
 //!
-//! [`Bulletin`] cannot gain a field: format 1 stores it in the middle of a batch
-//! of records. The restrictions travel as one entry of [`Bulletin::measured`]
-//! with a prefix that no service id has, which older versions store and ignore.
+//! [`Bulletin`] cannot gain a field, because format 1 stores it in the middle of a batch of
+//! records. The restrictions are sent as one entry of [`Bulletin::measured`], with a prefix that no
+//! service ID has. Older versions store and ignore that entry.
 
 use crate::model::*;
 use crate::routes::Said;
@@ -20,10 +20,10 @@ use std::net::IpAddr;
 
 const PREFIX: &str = "restrictions:";
 
-/// What the leader gave to one worker.
+/// The services and addresses that the leader assigned to one worker.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Grant {
-    /// The services of which it has a task that is meant to run.
+    /// The services that have a live assignment on the worker.
     services: BTreeSet<ServiceId>,
     addresses: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
 }
@@ -49,7 +49,7 @@ impl Restrictions {
         }
     }
 
-    /// Returns the bulletin's entry for a swarm; `None`: workers have full access.
+    /// Encodes the restrictions as a bulletin entry. Returns `None` if workers have full access.
     pub(crate) fn encode(state: &State) -> Option<ServiceId> {
         let access = state.cluster()?.worker_access();
         let mut all = (access != WorkerAccess::Full).then(|| Self::new(access))?;
@@ -67,7 +67,7 @@ impl Restrictions {
         Some(ServiceId(format!("{PREFIX}{}", STANDARD.encode(bytes))))
     }
 
-    /// Reads them from a bulletin. An entry that does not decode grants nothing.
+    /// Decodes the restrictions in a bulletin. An invalid entry grants nothing.
     pub(crate) fn decode(bulletin: &Bulletin) -> Option<Self> {
         let text = bulletin.measured.last()?.as_str().strip_prefix(PREFIX)?;
         let bytes = STANDARD.decode(text).unwrap_or_default();
@@ -80,7 +80,7 @@ impl Restrictions {
         Some(all)
     }
 
-    /// Removes from a worker's claims all that the leader did not give to it.
+    /// Removes the claims of a worker that the leader has not granted.
     pub(crate) fn filter(&self, node: &NodeId, said: &mut Said) {
         let Some(grant) = self.grants.get(node) else {
             *said = Said::default();
@@ -104,7 +104,7 @@ impl Restrictions {
         }
     }
 
-    /// Returns whether a name is a service's, or that of its tasks.
+    /// Returns whether a DNS name belongs to a service or its tasks.
     fn is_of_a_service(&self, name: &str) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let name = name.strip_prefix("tasks.").unwrap_or(&name);

@@ -1,11 +1,9 @@
-//! Addresses and network identifiers for whoever needs one: of a network's
-//! subnets, without what is reserved there, and what was free for longest
-//! first.
+//! Allocates IP addresses and VNIs. Addresses come from a network's subnets and exclude reserved
+//! ones. Allocation is round-robin, so that a freed address is reused as late as possible.
 //!
-//! **Invariant:** nothing is given out that an object of the tables has, or
-//! that the same allocator gave before. There is one proposal at a time, so
-//! that two allocators never give the same before the first is applied. It
-//! does not know why somebody needs an address.
+//! **Invariant:** an allocator never returns an address that an object in the cluster state holds,
+//! or that it has already returned. Only one Raft proposal is in flight at a time, so two
+//! allocators cannot return the same address before the first result is applied.
 
 use crate::model::*;
 use crate::refusal::Refusal;
@@ -15,11 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-/// Network identifiers that are chosen, as Swarm's; those below are left to
-/// networks that others made.
+/// The range for automatically assigned VNIs, as in Swarm. Lower ones are left for externally
+/// created networks.
 const VNIS: std::ops::RangeInclusive<u32> = 4097..=0xff_ffff;
 
-/// No address of a network is left.
+/// A network has no free address, or the requested address is taken.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Exhausted {
     network: NetworkId,
@@ -29,7 +27,7 @@ pub(crate) struct Exhausted {
 }
 
 impl Exhausted {
-    /// It would help to have that one.
+    /// Returns true if freeing `address` would resolve this error.
     pub(crate) fn is_met_by(&self, address: &Address) -> bool {
         self.network == address.network && self.wanted.is_none_or(|ip| ip == address.ip)
     }
@@ -46,7 +44,7 @@ impl fmt::Display for Exhausted {
             "could not find an available IP address: all of network {network} are taken"
         )?;
         if self.is_ingress {
-            // Each node has one there, and Docker's size is for some 250.
+            // Every node has an ingress address, and Docker's default subnet fits about 250.
             write!(
                 f,
                 ". While no service publishes ports, it can be made anew, and larger: `network rm {network}`, then `network create -d overlay --ingress --subnet 10.100.0.0/16 {network}`"
@@ -56,14 +54,14 @@ impl fmt::Display for Exhausted {
     }
 }
 
-/// The addresses of one network that may be given out.
+/// The allocatable addresses of one network.
 #[derive(Debug, Default)]
 struct Pool {
     name: String,
     is_ingress: bool,
-    /// Of both families, with the numbers between which addresses are taken.
+    /// The IPv4 and IPv6 subnets, each with its first and last allocatable address as a number.
     ranges: Vec<(Subnet, u128, u128)>,
-    /// The network's own, and those that services want for their tasks.
+    /// Gateways, auxiliary addresses and the fixed addresses of services' tasks.
     reserved: BTreeSet<IpAddr>,
     given: BTreeSet<IpAddr>,
     last: [Option<IpAddr>; 2],
@@ -106,7 +104,7 @@ impl Pool {
         ranges.find(|(of, ..)| of.contains(ip)).map(|(of, ..)| *of)
     }
 
-    /// The next free address of a family behind the last one, around.
+    /// Returns the next free address of a family after the last allocated one, wrapping around.
     fn next(&self, is_v6: bool, is_held: impl Fn(IpAddr) -> bool) -> Option<(Subnet, IpAddr)> {
         let ranges = self.ranges.iter().filter(|(of, ..)| of.is_v6() == is_v6);
         let ranges: Vec<&(Subnet, u128, u128)> = ranges.collect();
@@ -120,7 +118,7 @@ impl Pool {
             .map(|(of, from, to)| (of, after.max(*from), *to));
         let rest = behind.iter().skip(1).chain(before);
         let rest = rest.map(|(of, from, to)| (of, *from, *to));
-        // And what of the first one was left out.
+        // Finally, the skipped start of the first range.
         let again = behind.first().map(|(of, from, to)| (of, *from, *to));
         let all = first.into_iter().chain(rest).chain(again);
         for (subnet, from, to) in all {
@@ -132,7 +130,7 @@ impl Pool {
         None
     }
 
-    /// The last free address of a family.
+    /// Returns the highest free address of a family.
     fn highest(&self, is_v6: bool, is_held: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
         let ranges = self.ranges.iter().filter(|(of, ..)| of.is_v6() == is_v6);
         let all = ranges.flat_map(|(of, from, to)| (*from..=*to).map(|number| of.address(number)));
@@ -144,7 +142,7 @@ impl Pool {
     }
 }
 
-/// Gives out addresses on top of the tables.
+/// Allocates addresses in addition to those in the cluster state.
 #[derive(Debug)]
 pub(crate) struct Allocator<'a> {
     state: &'a State,
@@ -159,12 +157,11 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    /// An address a family on each of some networks; some have theirs
-    /// already, and for others there are wishes.
+    /// Returns one address per IP family on each of `networks`. Reuses those in `kept` and honours
+    /// the requests in `wished`.
     ///
     /// # Errors
-    /// The network that has none left, or the wish that is taken; then
-    /// nothing is given out.
+    /// A network is exhausted, or a requested address is taken. Nothing is allocated then.
     pub(crate) fn fill(
         &mut self,
         networks: &[&Network],
@@ -199,7 +196,7 @@ impl<'a> Allocator<'a> {
         pool.or_insert_with(|| Pool::of(self.state, network))
     }
 
-    /// `None`: the network has no subnet of that family.
+    /// Allocates one address. Returns `None` if the network has no subnet of that family.
     fn take_one(
         &mut self,
         network: &Network,
@@ -251,19 +248,18 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    /// The virtual addresses of a service: those that it has, and what it
-    /// lacks.
+    /// Returns a service's VIPs, allocating any that are missing.
     ///
     /// # Errors
-    /// The network that has none left.
+    /// A network is exhausted.
     pub(crate) fn virtual_ips(&mut self, service: &Service) -> Result<Vec<Address>, Exhausted> {
         let endpoint = service.spec.endpoint_spec.as_ref();
         if endpoint.is_some_and(|endpoint| endpoint.mode == "dnsrr") {
             return Ok(Vec::new());
         }
         let networks = joined(self.state, &service.spec.task_template, &service.ports);
-        // Who has a fixed address has neighbours who want the next ones, and may
-        // not be there yet: its virtual one is from the far end.
+        // For a service with a fixed address, take the VIP from the top of the range: services
+        // created later will probably request the neighbouring addresses.
         let (state, mut far) = (self.state, Vec::new());
         for attachment in &service.spec.task_template.networks {
             let network = networks
@@ -280,11 +276,10 @@ impl<'a> Allocator<'a> {
         self.fill(&networks, &service.virtual_ips, &far)
     }
 
-    /// The addresses of a task made from `revision`.
+    /// Allocates the addresses of a task of `revision`.
     ///
     /// # Errors
-    /// The network that has none left, or the address that was asked for and
-    /// is another's.
+    /// A network is exhausted, or a requested address is taken.
     pub(crate) fn of_task(&mut self, revision: &Revision) -> Result<Vec<Address>, Exhausted> {
         let networks = joined(self.state, &revision.task, &revision.ports);
         let attachments = revision.task.networks.iter();
@@ -297,15 +292,14 @@ impl<'a> Allocator<'a> {
         self.fill(&networks, &[], &wished)
     }
 
-    /// A node's own addresses: one on the network that published ports go
-    /// through. It keeps those that it has.
+    /// Returns a node's addresses on the ingress network, allocating any that are missing.
     pub(crate) fn of_node(&mut self, node: &Node) -> Result<Vec<Address>, Exhausted> {
         let ingress: Vec<&Network> = ingress(self.state).into_iter().collect();
         self.fill(&ingress, &node.addresses, &[])
     }
 }
 
-/// The addresses that an attachment asks for; what does not read is none.
+/// Returns the fixed addresses that an attachment requests. Skips unparsable ones.
 pub(crate) fn wishes(attachment: &NetworkAttachmentConfig) -> impl Iterator<Item = IpAddr> {
     let text = attachment.driver_opts.get(ADDRESS_OPTION);
     text.into_iter()
@@ -313,10 +307,10 @@ pub(crate) fn wishes(attachment: &NetworkAttachmentConfig) -> impl Iterator<Item
         .filter_map(|ip| ip.trim().parse().ok())
 }
 
-/// Whether somebody may choose an address of a network, taken or not.
+/// Checks that a user may request `ip` on a network. Does not check whether it is in use.
 ///
 /// # Errors
-/// Why nobody may.
+/// The address is outside the network's subnets, or reserved.
 pub(crate) fn check_choice(network: &Network, ip: IpAddr) -> Result<(), Refusal> {
     let name = &network.spec.name;
     let configs = network.spec.ipam.config.iter();
@@ -336,13 +330,13 @@ pub(crate) fn check_choice(network: &Network, ip: IpAddr) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Where the cluster's published ports are led through.
+/// Returns the ingress network.
 fn ingress(state: &State) -> Option<&Network> {
     state.networks().find(|network| network.spec.ingress)
 }
 
-/// The networks on which a task has addresses of the cluster: that of
-/// published ports first.
+/// Returns the overlay networks on which a task needs addresses. The ingress network is first, if
+/// the task publishes ingress ports.
 fn joined<'a>(state: &'a State, task: &TaskSpec, ports: &[PortConfig]) -> Vec<&'a Network> {
     let publishes = ports.iter().any(PortConfig::is_ingress);
     let ingress = ingress(state).filter(|_| publishes);
@@ -357,24 +351,23 @@ fn joined<'a>(state: &'a State, task: &TaskSpec, ports: &[PortConfig]) -> Vec<&'
     all
 }
 
-/// A number that a user may choose.
+/// Returns true if a user may request this VNI.
 pub(crate) fn is_vni(vni: u32) -> bool {
     (1..=*VNIS.end()).contains(&vni)
 }
 
-/// An identifier for a network that has none: the next free one.
+/// Returns the next free VNI, wrapping around.
 pub(crate) fn vni(state: &State) -> u32 {
     let taken: BTreeSet<u32> = state.networks().map(|network| network.vni).collect();
     let after = (*VNIS.start()).max(state.last_vni().saturating_add(1));
     let around = (after..=*VNIS.end()).chain(*VNIS.start()..after);
-    // There are more identifiers than the log could hold networks.
+    // There are more VNIs than the Raft log could hold networks, so one is always free.
     around
         .into_iter()
         .find(|vni| !taken.contains(vni))
         .unwrap_or(0)
 }
 
-/// An address, or nothing.
 fn address(text: &str) -> Option<IpAddr> {
     text.parse().ok()
 }

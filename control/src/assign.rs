@@ -1,10 +1,10 @@
-//! The tables → the whole of what one node is told: its assignment, and what
-//! every node must know.
+//! Derives from the cluster state what the leader sends to nodes: each node's assignments, and the
+//! bulletin that all nodes get.
 //!
-//! What the leader decided for one task, its container reads in its
-//! environment: generic resources as Docker's `DOCKER_RESOURCE_<KIND>`, the
-//! fencing token as `SKEP_FENCE`. Whose service names no log driver gets the
-//! cluster's as it is now; a node passes over what changes of a task it has.
+//! The leader's per-task decisions reach the container as environment variables: generic resources
+//! as Docker's `DOCKER_RESOURCE_<KIND>`, and the fencing token as `SKEP_FENCE`. A service without a
+//! log driver gets the cluster's current default; nodes ignore changes to tasks that they already
+//! have.
 
 use crate::access::Restrictions;
 use crate::limits::{NODE_SPEC_BYTES_MAX, weight};
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Everything that `node` is to do, as of the tables' version.
+/// Returns all assignments of `node` at the current state version.
 pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     let defaults = state.cluster().map(|cluster| &cluster.spec.task_defaults);
     let log_driver = defaults.and_then(|defaults| defaults.log_driver.as_ref());
@@ -44,8 +44,8 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     }
 }
 
-/// Returns a node's assignments, as far as one message holds them. Only a log of an
-/// older version has more; then the oldest live ones come first.
+/// Returns as many of a node's assignments as fit in one message. Only a Raft log written by an
+/// older version can have more; then the oldest live ones are preferred.
 fn sendable<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignment> {
     let mut all: Vec<&Assignment> = state.assignments_on(node).collect();
     let mut weights = BTreeMap::new();
@@ -69,7 +69,7 @@ fn task(assignment: &Assignment, revision: &Revision, log_driver: Option<&Driver
     let mut task = revision.task.clone();
     task.log_driver = task.log_driver.or_else(|| log_driver.cloned());
     if revision.job.is_some() {
-        // What has completed is not to run again.
+        // A completed job task must not be restarted.
         let policy = task.restart_policy.get_or_insert_default();
         if policy.condition.unwrap_or_default() == RestartCondition::Any {
             policy.condition = Some(RestartCondition::OnFailure);
@@ -90,7 +90,7 @@ fn task(assignment: &Assignment, revision: &Revision, log_driver: Option<&Driver
     task
 }
 
-/// Counts or names by kind, in capitals.
+/// Groups the counts or names of generic resources by upper-case kind.
 fn resources(claims: &[GenericResource]) -> BTreeMap<String, Vec<String>> {
     let mut kinds: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for claim in claims {
@@ -105,8 +105,8 @@ fn resources(claims: &[GenericResource]) -> BTreeMap<String, Vec<String>> {
     kinds
 }
 
-/// What every node must know, as of the tables' version. Term, role and the
-/// addressee's addresses are the teller's to fill in.
+/// Builds the cluster information that all nodes need, at the current state version. The sender
+/// fills in the term and the recipient's role and addresses.
 pub(crate) fn bulletin(state: &State) -> Bulletin {
     let Some(cluster) = state.cluster() else {
         return Bulletin::default();
@@ -132,21 +132,21 @@ pub(crate) fn bulletin(state: &State) -> Bulletin {
     }
 }
 
-/// Who has a part in the agreement, by node.
+/// Returns the Raft members, ordered by node.
 pub(crate) fn managers(state: &State) -> impl Iterator<Item = ManagerEntry> {
     state.nodes_managing().filter_map(|node| {
         Some(ManagerEntry {
             raft_id: node.raft_id?,
             contact: Contact {
                 node: node.id.clone(),
-                // It takes part, wherever it is.
+                // A manager is a Raft member even if its address is invalid.
                 addr: node.addr.parse().unwrap_or(NOWHERE),
             },
         })
     })
 }
 
-/// An address that nobody is reached at: what is known does not read.
+/// Placeholder for a node address that cannot be parsed.
 pub(crate) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 fn entry(service: &Service) -> DirectoryEntry {
@@ -173,27 +173,27 @@ fn entry(service: &Service) -> DirectoryEntry {
     }
 }
 
-/// The label of a service that says how callers are spread over its tasks;
-/// `local` prefers those on the caller's node.
+/// Service label that selects the load balancing policy. `local` prefers tasks on the client's
+/// node.
 const BALANCE: &str = "skep.balance";
 
-/// Whom a log entry concerns.
+/// The nodes and data that a Raft log entry affects.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Concerned {
-    /// Their assignment is another one.
+    /// The nodes whose assignments changed.
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// Everybody's is.
+    /// The assignments of all nodes changed.
     pub(crate) all: bool,
-    /// What every node must know may be something else.
+    /// The bulletin may have changed.
     pub(crate) bulletin: bool,
-    /// The bulletin's services or networks may have changed, which can wait.
+    /// The bulletin's services or networks may have changed. This update can be delayed.
     pub(crate) directory: bool,
-    /// Whose rows are other ones.
+    /// The nodes whose records changed.
     pub(crate) rows: Touched,
 }
 
 impl Concerned {
-    /// Nobody knows whom not.
+    /// Marks everything as affected, for when the changes are unknown.
     pub(crate) fn everybody() -> Self {
         Self {
             nodes: BTreeSet::new(),
@@ -204,7 +204,7 @@ impl Concerned {
         }
     }
 
-    /// Adds what `change` will do to the tables as they are.
+    /// Adds the effects of `change`. `state` is the state before it is applied.
     pub(crate) fn by(&mut self, state: &State, change: &Change) {
         // Under restricted access, the bulletin also lists each node's tasks.
         self.directory |= state
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_finds_what_it_got_in_its_environment() {
+    fn resources_and_fencing_token_are_in_the_task_environment() {
         let named = |kind: &str, value: &str| GenericResource {
             named_resource_spec: Some(NamedResource {
                 kind: kind.into(),
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_told_only_what_all_of_them_read() {
+    fn assignments_omit_privileges_that_older_nodes_cannot_decode() {
         let mut revision = Revision::default();
         let container = &mut revision.task.container_spec;
         container.privileges = Some(Privileges {
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn who_names_no_log_driver_gets_the_clusters() {
+    fn a_task_without_a_log_driver_gets_the_cluster_default() {
         let driver = |name: &str| Driver {
             name: name.into(),
             ..Driver::default()

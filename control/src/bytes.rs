@@ -1,10 +1,10 @@
-//! Bytes within a record, written and read at once: `#[serde(with = "crate::bytes")]`.
+//! Serializes a `Vec<u8>` as one byte string: `#[serde(with = "crate::bytes")]`.
 //!
-//! serde takes a `Vec<u8>` for a list and goes through it number by number, at
-//! every step of a change from its request to the disks of all managers: half of
-//! the time that a leader spent on a large config, and one that is slow at it
-//! loses the lead. **Invariant:** what is written is the same either way. It
-//! knows nobody's records.
+//! By default serde processes a `Vec<u8>` element by element, at every step from a request to the
+//! managers' disks. For a large config that takes half of the leader's time, and a slow leader
+//! loses its leadership.
+//!
+//! **Invariant:** the encoded bytes are the same either way.
 
 use serde::de::{Error, Visitor};
 use serde::{Deserializer, Serializer};
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn older_nodes_read_it_and_it_reads_theirs() {
+    fn the_encoding_equals_that_of_a_plain_vec() {
         for length in [0, 1, 200, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|number: u32| number as u8).collect();
             let (first, second) = (bytes.clone(), 7);

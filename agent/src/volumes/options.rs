@@ -1,4 +1,5 @@
-//! The local driver's options: a volume that is a mount of something else.
+//! Options of the local volume driver, which mount a device, network share or directory as a
+//! volume.
 
 use crate::error::Error;
 use rustix::mount::MountFlags;
@@ -8,7 +9,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-/// What `--opt type=… --opt device=… --opt o=…` asks for.
+/// The mount specified by `--opt type=… --opt device=… --opt o=…`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DeviceMount {
     source: String,
@@ -17,7 +18,7 @@ pub(super) struct DeviceMount {
     data: String,
 }
 
-/// Words of mount(8) that are flags to the kernel: set and cleared.
+/// The mount(8) options that are kernel mount flags, and whether each sets or clears its flag.
 const FLAGS: &[(&str, MountFlags, bool)] = &[
     ("ro", MountFlags::RDONLY, true),
     ("rw", MountFlags::RDONLY, false),
@@ -45,7 +46,7 @@ impl DeviceMount {
         (self.flags & MountFlags::BIND.bits() != 0).then(|| PathBuf::from(&self.source))
     }
 
-    /// `None` for a plain folder.
+    /// Parses driver options. Returns `None` if there are none, which means a plain directory.
     pub(super) fn parse(options: &Labels) -> Result<Option<Self>, Error> {
         if options.is_empty() {
             return Ok(None);
@@ -83,7 +84,7 @@ impl DeviceMount {
         }))
     }
 
-    /// The options, with the server's address for its name.
+    /// Returns the mount data with the host name in `addr=` resolved to an IP address.
     fn resolved(&self) -> Result<String, String> {
         if !matches!(self.kind.as_str(), "nfs" | "nfs4" | "cifs") {
             return Ok(self.data.clone());
@@ -98,10 +99,10 @@ impl DeviceMount {
         Ok(words.collect::<Result<Vec<_>, _>>()?.join(","))
     }
 
-    /// Mounts it at `target`.
+    /// Mounts the device at `target`.
     ///
     /// # Errors
-    /// What the kernel was asked for, and why it refuses, as Docker puts it.
+    /// The mount arguments and the kernel's error, in Docker's format.
     pub(super) fn mount(&self, target: &Path) -> Result<(), String> {
         let data = self.resolved()?;
         self.ask_kernel(target, &data).map_err(|error| {
@@ -132,7 +133,7 @@ impl DeviceMount {
     }
 }
 
-/// A server's address as the kernel takes it, which resolves no names.
+/// Resolves a server's name, because the kernel accepts only IP addresses.
 fn resolve(name: &str) -> Result<IpAddr, String> {
     if let Ok(address) = name.parse() {
         return Ok(address);
@@ -144,7 +145,7 @@ fn resolve(name: &str) -> Result<IpAddr, String> {
     Ok(address.ip())
 }
 
-/// The options as they may be read by whoever reads errors.
+/// Masks the passwords in mount data, for error messages.
 fn without_password(data: &str) -> String {
     let words = data.split(',').map(|word| match word.split_once('=') {
         Some((name @ ("password" | "pass"), _)) => format!("{name}=********"),
@@ -153,11 +154,11 @@ fn without_password(data: &str) -> String {
     words.collect::<Vec<_>>().join(",")
 }
 
-/// Whether something is mounted right there.
+/// Returns true if `target` is a mount point.
 pub(super) fn is_mounted(target: &Path) -> bool {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    // The table has real paths, and the node's folder may be a link to another
-    // disk. The target itself is not looked at: its server may be gone.
+    // mountinfo has canonical paths, and the data directory may be a symlink. Resolve only the
+    // parent: accessing the target could hang if its server is down.
     let real = target
         .parent()
         .and_then(|parent| parent.canonicalize().ok())
@@ -167,7 +168,7 @@ pub(super) fn is_mounted(target: &Path) -> bool {
 }
 
 fn mounted_in(mountinfo: &str, target: &Path) -> bool {
-    // The kernel writes blanks in paths as octal.
+    // The kernel escapes spaces in paths as octal.
     let wanted = target.to_string_lossy().replace(' ', "\\040");
     mountinfo
         .lines()
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn words_become_flags_and_the_rest_data() {
+    fn mount_options_are_split_into_flags_and_data() {
         let got = parse(&[
             ("type", "tmpfs"),
             ("device", "tmpfs"),
@@ -209,10 +210,10 @@ mod tests {
         );
     }
 
-    /// The kernel takes the server from the options, and of the device only what
-    /// is behind its first colon: an IPv6 address there would be part of the path.
+    /// The kernel takes the server from `addr=`, and the path from after the device's first colon.
+    /// An IPv6 address in the device would become part of the path.
     #[test]
-    fn a_device_goes_to_the_kernel_as_it_is() {
+    fn the_device_is_passed_to_the_kernel_unchanged() {
         for (kind, server) in [("nfs", "10.0.0.1"), ("nfs4", "fd00::1")] {
             let options = format!("addr={server},rw,nolock,soft,ro,vers=4.2");
             let got = parse(&[("type", kind), ("device", ":/x y"), ("o", &options)]);
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_in_no_error() {
+    fn passwords_are_masked_in_mount_errors() {
         let options = "username=me,password=s3cret,pass=s3cret,vers=3.0";
         let got = parse(&[("type", "none such"), ("device", "//x/y"), ("o", options)]);
         let got = got.expect("is valid").expect("has a device");
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_servers_name_becomes_its_address() {
+    fn a_server_name_is_resolved_to_its_address() {
         let data = |server: &str| {
             let options = format!("{server},vers=4");
             let got = parse(&[("type", "nfs"), ("device", ":/x"), ("o", &options)]);

@@ -1,12 +1,12 @@
-//! When a job is due: the fields of a crontab, in a time zone.
+//! Parses crontab schedules and computes their next run in a time zone.
 //!
-//! Each manager reads the same of the same text, without asking its system: the
-//! rules of all time zones as of 2025 lie in `zones.txt`, each followed by the
-//! names of those that go by it.
+//! All managers must compute the same result, so the system's time zone database is not used.
+//! `zones.txt` has the rules of all zones as of 2025, each followed by the names of the zones that
+//! use it.
 //!
-//! **Invariant:** what is due at an hour of its own runs once a day when clocks
-//! are changed: right after the hour that is left out, and in the first of two
-//! equal ones. What is due in every hour goes on as if nothing was.
+//! **Invariant:** across a daylight saving change, a job with a fixed hour runs exactly once: right
+//! after a skipped hour, or in the first of two repeated hours. Jobs whose hour field starts with
+//! `*` get no special handling.
 
 use chrono::{DateTime, Datelike, Timelike};
 use tz::TimeZone;
@@ -14,31 +14,30 @@ use tz::TimeZone;
 const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
-/// Clocks are changed by no more than that at once, in seconds.
+/// The largest daylight saving shift, in seconds.
 const SHIFT_MAX: i64 = 3 * HOUR;
-/// How far ahead a date is looked for, in seconds: from one 29 February to the
-/// next.
+/// How far ahead to search, in seconds: the longest gap between two 29 Februaries.
 const AHEAD: i64 = 8 * 366 * DAY;
-/// Longest text of a time zone: twice the longest there is.
+/// Maximum length of a time zone rule: twice the longest real one.
 const ZONE_LEN_MAX: usize = 100;
 
-/// Times that come back, to the minute.
+/// A cron schedule with a resolution of one minute.
 #[derive(Clone, Debug)]
 pub(super) struct Calendar {
-    /// A bit for each value that fits.
+    /// Bit sets of the matching values.
     minutes: u64,
     hours: u64,
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Every hour fits, or every so many.
+    /// The hour field starts with `*`.
     is_hourly: bool,
-    /// Days of the month and of the week are both chosen: either will do.
+    /// Both day of month and day of week are restricted, so a match of either is enough.
     is_either: bool,
     zone: TimeZone,
 }
 
-/// The range of a field, and the names of its values from the first on.
+/// A field's name, minimum, maximum, and value names starting at the minimum.
 type Field = (&'static str, u64, u64, &'static [&'static str]);
 
 const FIELDS: [Field; 5] = [
@@ -62,7 +61,7 @@ const FIELDS: [Field; 5] = [
     ),
 ];
 
-/// What a word stands for.
+/// Schedule aliases and their expansions.
 const WORDS: &[(&str, &str)] = &[
     ("@hourly", "0 * * * *"),
     ("@daily", "0 0 * * *"),
@@ -74,11 +73,11 @@ const WORDS: &[(&str, &str)] = &[
 ];
 
 impl Calendar {
-    /// From the five fields of a crontab, and a time zone: a name such as
-    /// `Europe/Berlin`, or a rule such as `CET-1CEST,M3.5.0,M10.5.0/3`.
+    /// Parses five crontab fields and a time zone. The zone is a name such as `Europe/Berlin` or a
+    /// POSIX rule such as `CET-1CEST,M3.5.0,M10.5.0/3`.
     ///
     /// # Errors
-    /// Which field is wrong, and what would be right.
+    /// The message names the invalid field and the expected format.
     pub(super) fn parse(text: &str, zone: &str) -> Result<Self, String> {
         let word = WORDS.iter().find(|(word, _)| *word == text.trim());
         let parts: Vec<&str> = word
@@ -112,7 +111,7 @@ impl Calendar {
         }
     }
 
-    /// The first time after `after`; both in seconds since 1970.
+    /// Returns the first scheduled time after `after`. Both are Unix seconds.
     pub(super) fn after(&self, after: i64) -> Option<i64> {
         let mut at = (after.div_euclid(MINUTE) + 1) * MINUTE;
         let end = at.checked_add(AHEAD)?;
@@ -131,11 +130,11 @@ impl Calendar {
         None
     }
 
-    /// How long nothing can be due. Clocks are changed at quarters of an hour.
+    /// Returns how many seconds the search can skip. Clock changes happen on quarter hours.
     fn pause(&self, at: i64, local: i64, offset: i64) -> i64 {
         let to_next = |unit: i64| unit - local.rem_euclid(unit);
         if !self.has_day(local) {
-            // The next day begins earlier when clocks go forward until then.
+            // The next day begins earlier if the clocks go forward before then.
             let next = to_next(DAY);
             let forward = self.offset(at + next) - offset;
             return (next - forward.max(0)).max(MINUTE);
@@ -169,20 +168,21 @@ impl Calendar {
         has_day && self.months >> time.month() & 1 == 1
     }
 
-    /// Clocks showed the same a short while ago.
+    /// Returns true if this local time occurs for the second time, after the clocks went back.
     fn is_second(&self, at: i64, offset: i64) -> bool {
         let back = self.offset(at - SHIFT_MAX) - offset;
         back > 0 && self.offset(at - back) == offset + back
     }
 
-    /// Seconds by which clocks there are ahead of UTC.
+    /// Returns the zone's UTC offset in seconds at time `at`.
     fn offset(&self, at: i64) -> i64 {
         let local = self.zone.find_local_time_type(at);
         local.map_or(0, |local| local.ut_offset().into())
     }
 }
 
-/// `*`, `5`, `mon-fri`, `*/15`, `10-20/2`, and several of these with commas.
+/// Parses a field into a bit set: `*`, `5`, `mon-fri`, `*/15`, `10-20/2`, or a comma-separated list
+/// of these.
 fn read_field(text: &str, field: &Field) -> Result<u64, String> {
     let (name, first, last, names) = field;
     let wrong = || {
@@ -224,11 +224,10 @@ fn read_field(text: &str, field: &Field) -> Result<u64, String> {
     Ok(bits)
 }
 
-/// A time zone by its name, or by its rule.
+/// Parses a time zone name or POSIX rule.
 fn zone_of(text: &str) -> Result<TimeZone, String> {
-    /// Before a rule, a file of time zones has the times before it. Here are
-    /// none: twice the header of an empty one, which reads each rule that real
-    /// files have.
+    /// A TZif v3 block without transitions. Two of them and a rule form a TZif file, whose parser
+    /// accepts every rule that real zone files use.
     const HEAD: &[u8] = b"TZif3\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x04\0\0\0\0\0\0UTC\0";
     let mut rule = text;
     let mut current = "";
@@ -259,7 +258,7 @@ mod tests {
         at.unwrap_or_else(|e| panic!("{text}: {e}")).timestamp()
     }
 
-    /// The times that follow `from`, as clocks in UTC show them.
+    /// Returns the next `count` scheduled times after `from`, formatted in UTC.
     fn times(cron: &str, zone: &str, from: &str, count: usize) -> Vec<String> {
         let calendar = Calendar::parse(cron, zone).unwrap_or_else(|why| panic!("{why}"));
         let mut at = seconds(from);
@@ -272,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_those_of_a_crontab() {
+    fn fields_follow_crontab_syntax() {
         let from = "2026-12-30T10:07:30Z";
         for (cron, wanted) in [
             (
@@ -314,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_are_changed_leave_out_and_double_nothing() {
+    fn daylight_saving_changes_neither_skip_nor_repeat_runs() {
         let berlin = |cron, from| times(cron, "Europe/Berlin", from, 3);
         // 02:00 becomes 03:00.
         let spring = "2026-03-28T12:00:00Z";
@@ -338,7 +337,7 @@ mod tests {
         );
         let hourly = berlin("30 * * * *", "2026-10-25T00:00:00Z");
         assert_eq!(hourly, ["10-25 00:30", "10-25 01:30", "10-25 02:30"]);
-        // Half an hour there, and at midnight here.
+        // Lord Howe shifts by half an hour, and Cairo shifts at midnight.
         let island = times(
             "15 2 * * *",
             "Australia/Lord_Howe",
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn every_time_zone_has_a_rule_that_reads() {
+    fn every_time_zone_rule_parses() {
         let mut count = 0;
         for line in include_str!("zones.txt").lines() {
             match line.strip_prefix(' ') {

@@ -1,8 +1,7 @@
-//! Jobs that run by a timetable: what their labels say, and when the next run
-//! is due.
+//! Scheduled jobs: parses their labels and computes when the next run is due.
 //!
-//! **Invariant:** wall time is an argument, and of several runs that were missed
-//! one is made up for. Who says what time it is, is not known here.
+//! **Invariant:** the wall-clock time is always passed in as an argument. If several runs were
+//! missed, only one is caught up.
 
 mod cron;
 
@@ -10,28 +9,28 @@ use crate::model::{Labels, SECOND};
 use crate::units;
 use cron::Calendar;
 
-/// Opts a job in: the five fields of a crontab.
+/// Label that makes a job scheduled. Its value is the five fields of a crontab.
 const SCHEDULE_LABEL: &str = "skep.schedule";
-/// The time zone that they are in; UTC, if there is none.
+/// Label for the schedule's time zone. The default is UTC.
 const ZONE_LABEL: &str = "skep.schedule.zone";
-/// `replace`: a run ends the one before. `wait`: it begins when that is over, if
-/// it may still be made up for then.
+/// Label for overlapping runs. `replace` stops the previous run. `wait` starts the new run after
+/// the previous one, if it is still within the catch-up time.
 const OVERLAP_LABEL: &str = "skep.schedule.overlap";
-/// By how much a run may begin too late.
+/// Label for the maximum delay with which a missed run may still start.
 const CATCH_UP_LABEL: &str = "skep.schedule.catch-up";
-/// No leader is exact to the second: one may have to be elected first.
+/// Minimum catch-up time, because a leader may have to be elected first.
 const CATCH_UP_SECONDS_MIN: i64 = 60;
 
-/// When a job runs.
+/// A job's schedule.
 #[derive(Clone, Debug)]
 pub(crate) struct Timetable {
     calendar: Calendar,
-    /// A run ends the one before it.
+    /// A new run stops the previous one.
     pub(crate) replaces: bool,
     late_seconds: i64,
 }
 
-/// What is due, in seconds since 1970.
+/// When the next run is due, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Due {
     Now,
@@ -39,16 +38,16 @@ pub(crate) enum Due {
     Never,
 }
 
-/// The job does not run when it is made, but when its time comes.
+/// Returns true if the job runs on a schedule, and not when it is created.
 pub(crate) fn is_scheduled(labels: &Labels) -> bool {
     labels.contains_key(SCHEDULE_LABEL)
 }
 
 impl Timetable {
-    /// What the labels of a service say; `None`: it has no timetable.
+    /// Parses the schedule in a service's labels. Returns `None` if it has none.
     ///
     /// # Errors
-    /// Which label is wrong, and what would be right.
+    /// The message names the invalid label and the expected format.
     pub(crate) fn of(labels: &Labels) -> Result<Option<Self>, String> {
         const KNOWN: [&str; 4] = [SCHEDULE_LABEL, ZONE_LABEL, OVERLAP_LABEL, CATCH_UP_LABEL];
         let mut own = labels
@@ -91,7 +90,7 @@ impl Timetable {
         }))
     }
 
-    /// Whether another run is due at `now`, when the last began at `last`.
+    /// Returns when the next run is due, given that the previous one started at `last`.
     pub(crate) fn due(&self, last: i64, now: i64) -> Due {
         let from = last.max(now.saturating_sub(self.late_seconds));
         match self.calendar.after(from) {
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn one_missed_run_is_made_up_for_while_it_is_not_too_late() {
+    fn one_missed_run_is_caught_up_within_the_catch_up_time() {
         const DAY: i64 = 86_400;
         const HOUR: i64 = 3600;
         let due = |late, last, now| table(&[("", "0 3 * * *"), (".catch-up", late)]).due(last, now);
@@ -165,12 +164,12 @@ mod tests {
         );
         assert_eq!(due("0s", last, three + 59), Due::Now);
         assert_eq!(due("0s", last, three + 61), Due::At(three + DAY));
-        // Off for five days, and back at eight.
+        // The cluster was off for five days and is back at 08:00.
         let now = three + 5 * HOUR;
         assert_eq!(due("6h", last - 5 * DAY, now), Due::Now);
         assert_eq!(due("6h", now, now + 1), Due::At(three + DAY), "once");
         assert_eq!(due("4h", last - 5 * DAY, now), Due::At(three + DAY));
-        // A clock that was put back has nothing run twice.
+        // Setting the clock back does not repeat a run.
         assert_eq!(due("6h", three, three - 10), Due::At(three + DAY));
     }
 }

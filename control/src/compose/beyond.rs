@@ -1,6 +1,5 @@
-//! What a stack file may say beyond Docker's words: keys that become labels of
-//! the service, by which the cluster knows them. So what is printed of a file can
-//! be deployed by Docker's client, and means the same.
+//! skep's extensions to the stack file format. The extra keys are translated to service labels, so
+//! the printed form of a file can be deployed with Docker's client and has the same meaning.
 
 use super::model::Service;
 use super::node::{Entry, Merge, Node, Value};
@@ -11,21 +10,22 @@ use super::words::put;
 use crate::model::{DEPENDS_LABEL, PREFETCH_LABEL};
 use std::collections::BTreeSet;
 
-/// Has a service wait for those under `depends_on`; in a service, or at the top
-/// for all of them.
+/// Key that makes a service wait for its `depends_on` services. At the top level it applies to all
+/// services.
 const DEPENDS: &str = "x-skep-depends";
 
-/// Has a service's image be on all its nodes first; in the same places.
+/// Key that pulls a service's image to all its nodes first. Allowed per service or at the top
+/// level.
 const PREFETCH: &str = "x-skep-prefetch";
 
-/// The conditions of Compose, and the label's words for them.
+/// Compose's `depends_on` conditions and their names in the label.
 const CONDITIONS: &[(&str, &str)] = &[
     ("service_started", "started"),
     ("service_healthy", "healthy"),
     ("service_completed_successfully", "completed"),
 ];
 
-/// The words under `deploy.schedule`, and their labels.
+/// The keys under `deploy.schedule`, and their labels.
 const SCHEDULE: &[(&str, &str)] = &[
     ("cron", "skep.schedule"),
     ("zone", "skep.schedule.zone"),
@@ -33,22 +33,22 @@ const SCHEDULE: &[(&str, &str)] = &[
     ("catch_up", "skep.schedule.catch-up"),
 ];
 
-/// What holds for every service of a file that does not say otherwise.
+/// File-level defaults, which a service can override.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Asked {
-    /// It waits for all that it depends on.
+    /// Wait for all dependencies.
     waits: bool,
-    /// Its image comes first.
+    /// Prefetch the image.
     prefetches: bool,
 }
 
 impl Asked {
-    /// What the top of the file says.
+    /// Reads the defaults from the file's top-level entries.
     pub(super) fn of(top: &[Entry]) -> Result<Self, Problem> {
         Self::default().or(top)
     }
 
-    /// The same, but for what these entries say.
+    /// Returns these settings, overridden by `entries`.
     fn or(self, entries: &[Entry]) -> Result<Self, Problem> {
         let says = |key: &str, otherwise: bool| {
             let own = entries.iter().find(|entry| entry.key == key);
@@ -62,8 +62,7 @@ impl Asked {
     }
 }
 
-/// The labels that a word of a service becomes; `word` are the names that lead to
-/// it.
+/// Returns the labels that a service key translates to. `word` is the key's path.
 pub(super) fn labels_of(word: &[String]) -> Vec<&'static str> {
     match word {
         [deploy, word] if deploy == "deploy" && word == "schedule" => {
@@ -73,7 +72,7 @@ pub(super) fn labels_of(word: &[String]) -> Vec<&'static str> {
     }
 }
 
-/// Brings one service's keys into labels.
+/// Translates one service's extension keys into labels.
 pub(super) fn translate(
     service: &mut Vec<Entry>,
     asked: Asked,
@@ -95,8 +94,7 @@ pub(super) fn translate(
     }
 }
 
-/// Leaves with each of the others what it is waited for to be, if it is, and
-/// whether it has to be there.
+/// Normalizes `depends_on`. If `waits` is set, each dependency becomes `[condition, required]`.
 fn dependencies(others: &mut Node, waits: bool, dropped: &mut Dropped) -> Result<(), Problem> {
     if let Value::List(items) = &others.value
         && waits
@@ -124,15 +122,15 @@ fn dependencies(others: &mut Node, waits: bool, dropped: &mut Dropped) -> Result
         if waits {
             entry.node.value = Value::list([Value::text(condition), Value::Bool(is_required)]);
         } else if condition != "started" {
-            // The order alone is no loss: a swarm starts again what came too early.
+            // Ignoring start order needs no warning: Swarm restarts a task that started too early.
             dropped.insert(format!("depends_on.condition (without {DEPENDS}: true)"));
         }
     }
     Ok(())
 }
 
-/// Has a service wait for the others that any of its files has it wait for,
-/// unless a label says for whom. `known` are all services of the stack.
+/// Sets a service's dependency label from the merged `depends_on` of all files, unless the label is
+/// set explicitly. `known` has all services of the stack.
 pub(super) fn wait(service: &mut Service, known: &BTreeSet<String>) {
     let labels = &mut service.deploy.labels.0;
     if labels.contains_key(DEPENDS_LABEL) {
@@ -151,14 +149,14 @@ pub(super) fn wait(service: &mut Service, known: &BTreeSet<String>) {
     }
 }
 
-/// Those who are waited for, and what each is to be.
+/// Returns the dependencies to wait for, each with its condition.
 pub(super) fn awaited(others: &[Dependency]) -> Vec<(&Dependency, &str)> {
     let mut all: Vec<(&Dependency, &str)> = Vec::new();
     for of in others {
         let Some(condition) = of.condition.as_deref() else {
             continue;
         };
-        // A later file's word counts.
+        // A later file overrides an earlier one.
         match all.iter_mut().find(|known| known.0.service == of.service) {
             Some(known) => *known = (of, condition),
             None => all.push((of, condition)),
@@ -167,8 +165,8 @@ pub(super) fn awaited(others: &[Dependency]) -> Vec<(&Dependency, &str)> {
     all
 }
 
-/// `db: {condition: service_healthy, required: false}`; that it is not required
-/// has a meaning only for who waits.
+/// Parses an entry such as `db: {condition: service_healthy, required: false}`. `required` has an
+/// effect only if `waits` is set.
 fn condition(
     entry: &Entry,
     waits: bool,
@@ -191,7 +189,7 @@ fn condition(
     Ok((condition, is_required))
 }
 
-/// The label's word for a condition.
+/// Returns the label's name for a Compose condition.
 fn known(node: &Node) -> Result<&'static str, Problem> {
     let text = node.text()?;
     let known = CONDITIONS.iter().find(|(word, _)| *word == text);
@@ -201,7 +199,7 @@ fn known(node: &Node) -> Result<&'static str, Problem> {
     })
 }
 
-/// `schedule: "0 3 * * *"`, or with more to it.
+/// Translates `deploy.schedule`, a cron string or a map, into labels.
 fn schedule(service: &mut Vec<Entry>) -> Result<(), Problem> {
     let deploy = service.iter_mut().find(|entry| entry.key == "deploy");
     let Some(Value::Map(deploy)) = deploy.map(|entry| &mut entry.node.value) else {
@@ -212,7 +210,7 @@ fn schedule(service: &mut Vec<Entry>) -> Result<(), Problem> {
     };
     let stated = deploy.remove(at);
     if stated.node.merge != Merge::Both {
-        // Tells `replace` to clear what an earlier file's schedule became.
+        // Marks the labels of an earlier file's schedule for removal by `replace`.
         let mut cleared = stated.clone();
         cleared.node.merge = Merge::Neither;
         deploy.push(cleared);
@@ -244,7 +242,7 @@ fn schedule(service: &mut Vec<Entry>) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Gives the service a label, unless it has it; `place` is where that is said.
+/// Adds a label to the service, unless it is already set. `place` is its source position.
 fn label(service: &mut Vec<Entry>, name: &str, place: Place, value: Value) {
     let node = Node {
         place,

@@ -9,19 +9,19 @@ use super::interpolate::{Grammar, Lookup, substitute};
 use super::problem::{Place, Problem};
 use std::collections::BTreeMap;
 
-/// Most bytes of all values in one file, after substitution.
+/// Maximum total bytes of all values in one file, after substitution.
 const VALUES_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct DotEnv {
     pub(super) variables: BTreeMap<String, String>,
-    /// Lines that were left out because they are no statements. Compose refuses them.
+    /// Lines that were skipped because they are not statements. Compose rejects them.
     pub(super) skipped: Vec<Problem>,
     pub(super) warnings: Vec<Problem>,
 }
 
 impl DotEnv {
-    /// Refuses a file with lines that were left out.
+    /// Fails if any line was skipped.
     pub(super) fn complete(mut self) -> Result<Self, Problem> {
         match self.skipped.is_empty() {
             true => Ok(self),
@@ -50,7 +50,7 @@ pub(super) fn parse(text: &str, lookup: Lookup<'_>) -> Result<DotEnv, Problem> {
     }
 }
 
-/// White space within a line.
+/// Returns true for white space other than a newline.
 fn is_blank(c: char) -> bool {
     "\t\u{b}\u{c}\r \u{85}\u{a0}".contains(c)
 }
@@ -58,7 +58,7 @@ fn is_blank(c: char) -> bool {
 struct Parser<'a> {
     rest: &'a str,
     line: usize,
-    /// Of all values so far.
+    /// Total size of the values parsed so far.
     bytes: usize,
     lookup: Lookup<'a>,
     file: DotEnv,

@@ -2,8 +2,7 @@
 
 use super::problem::{Place, Problem};
 
-/// Stands for bytes that were not text. YAML forbids this character, so no valid
-/// file contains it.
+/// Replaces undecodable bytes. YAML forbids this character, so no valid file contains it.
 pub(super) const UNDECODABLE: char = '\u{ffff}';
 pub(super) const SAVE_AS_UTF8: &str = "is not UTF-8: save the file as UTF-8";
 
@@ -89,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_bytes_are_refused_with_their_place() {
+    fn invalid_bytes_are_reported_with_their_position() {
         let problem = check(&decode(b"a: 1\nb: K\xfcche")).unwrap_err();
         let shown = problem.of_file("s.yml").to_string();
         assert_eq!(

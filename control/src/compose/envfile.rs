@@ -9,7 +9,7 @@ use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::interpolate::Lookup;
 use std::collections::BTreeMap;
 
-/// Returns the file's variables. `is_raw`: the stack file asks for literal values.
+/// Returns the file's variables. `is_raw` is set if the stack file requests literal values.
 pub(super) fn read(
     (path, text): (&str, &str),
     is_raw: bool,
@@ -62,8 +62,8 @@ pub(super) fn refuse_undecodable(
     }
 }
 
-/// `NAME=VALUE` lines as Docker's client reads them: the value is everything
-/// behind the sign, quotes too. A name alone has the value that `lookup` has.
+/// Parses `NAME=VALUE` lines as Docker's client does: the value is everything after `=`, including
+/// quotes. A bare name takes its value from `lookup`.
 fn lines(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, String> {
     let mut pairs = Vec::new();
     for line in text.trim_start_matches('\u{feff}').lines() {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn env_files_are_taken_as_they_are() {
+    fn env_file_values_are_read_literally() {
         let text = "\u{feff}# x\n\nA=\"1\" # 2\n  B=$A=b \nC=\nHOME\nNONE\r\n";
         let read = ["A=\"1\" # 2", "B=$A=b ", "C=", "HOME=/root"];
         assert_eq!(
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_from_compose_is_warned_of_without_the_value() {
+    fn a_difference_from_compose_warns_without_showing_the_value() {
         let mut warnings = Vec::new();
         let file = ("a.env", "A=\"secret\"\nB=2\nC=3 # three");
         assert_eq!(
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_only_compose_accepts_is_read_its_way() {
+    fn a_file_that_only_compose_accepts_is_parsed_with_its_grammar() {
         let read = |text: &str| read(("a.env", text), false, &home, &mut Vec::new());
         assert_eq!(read("export A=\"a b\"").unwrap()["A"], "a b");
         assert_eq!(read("# \u{ffff}\nA=1").unwrap()["A"], "1");
