@@ -1,19 +1,16 @@
-//! Who lives, and what each node says of itself: SWIM membership and signed
-//! records, known to every node about every node, with no leader.
+//! Leaderless gossip: SWIM membership, and a signed record per node that every node stores.
 //!
-//! Members probe each other in datagrams (`swim`). Each node writes one record
-//! (`record`); its changes go out at once to a few random members, who pass
-//! them on for a few rounds (`spread`), and what was missed is found by
-//! comparing digests with a random member now and then (`sync`). In a large
-//! cluster each node does all that with the same few (`neighbours`).
+//! Members probe each other with datagrams (`swim`). Each node publishes one record (`record`).
+//! Changes go at once to a few random members, which forward them for a few rounds (`spread`).
+//! Periodic digest comparisons with a random member repair missed updates (`sync`). In a large
+//! cluster, each node does all this with a fixed subset of the members (`neighbours`).
 //!
-//! **Invariant:** a record is believed from its owner only, a datagram only
-//! from who the transport says sent it. Traffic without changes does not grow
-//! with the cluster. Time, chance and bytes are arguments; nothing here knows
-//! managers, tasks' meaning or connections.
+//! Invariants: a record is accepted only if its owner signed it, and a datagram only if its source
+//! matches the sender that the transport authenticated. Idle traffic does not grow with the
+//! cluster. The module does no I/O: time, randomness and bytes are arguments.
 //!
-//! The engine gives `from` as proven by the transport, calls [`Gossip::wake`]
-//! at [`Gossip::due`], and takes [`Gossip::take`] after every call.
+//! The engine passes the authenticated sender as `from`, calls [`Gossip::wake`] at [`Gossip::due`],
+//! and calls [`Gossip::take`] after every call.
 
 mod doubt;
 mod elsewhere;
@@ -49,68 +46,70 @@ use swim::Swim;
 use sync::Sync;
 use twin::Twins;
 
-/// Nodes kept, dead ones included. A liar may invent some; this ends it.
+/// Maximum number of tracked nodes, including dead ones. Limits what a malicious member can invent.
 const NODES_MAX: usize = 16_384;
-/// A node renews its identity no more often, in ms: two boards with one key
-/// would answer each other at the speed of the net.
+/// Minimum interval between identity renewals, in ms. Otherwise two nodes with the same key would
+/// outbid each other at network speed.
 const RENEW_EVERY: u64 = 500;
-/// Somebody who is not up is greeted so often, in ms, so that halves of a
-/// cluster find each other again, ...
+/// Interval between announcements to nodes that are not up, in ms. They let the sides of a
+/// partition find each other again.
 const GREET_EVERY: u64 = 8_000;
-/// ... and so often while more are down than up.
+/// The announcement interval while more nodes are down than up, in ms.
 const GREET_SOON: u64 = 2_000;
-/// Lives are drawn among so many: three bytes in every datagram.
+/// Range of the random `life` number, which takes three bytes in every datagram.
 const LIVES: usize = 1 << 20;
-/// How far a renewal follows a liar: much further than members follow it in that time.
+/// The step by which a renewal follows a forged incarnation. Much larger than what other members
+/// accept in the same time.
 const CLAIM_STEP: u64 = 1 << 32;
-/// Changes of a name's holder after which two boards hold it.
+/// Number of times that a node ID alternates between two `life` numbers before it is reported as
+/// cloned.
 const FLIPS_MAX: u32 = 4;
 
-/// What shall be done, and what was learnt. Empty when nothing is.
+/// The output of gossip: data to send and observed changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Out {
-    /// Each at most [`crate::wire::DATAGRAM_MAX`] bytes.
+    /// Datagrams to send, each at most [`crate::wire::DATAGRAM_MAX`] bytes.
     pub datagrams: Vec<(Contact, Vec<u8>)>,
-    /// For [`crate::wire::Message::Gossip`].
+    /// Payloads to send as [`crate::wire::Message::Gossip`].
     pub messages: Vec<(Contact, Vec<u8>)>,
-    /// Came up, or moved while up.
+    /// Members that came up, or changed their address while up.
     pub up: Vec<Contact>,
-    /// Went down; true: on purpose. A node is in one of both lists, as it is
-    /// now.
+    /// Members that went down, with true for a graceful leave. A node is listed only in `up` or
+    /// `down`, according to its current state.
     pub down: Vec<(NodeId, bool)>,
-    /// Whose record is another now, or gone.
+    /// Nodes whose record changed or was removed.
     pub changed: BTreeSet<NodeId>,
-    /// Another board has this node's key.
+    /// Set if another node has this node's key.
     pub twin: Option<Twin>,
-    /// Two boards have that node's key; where they are.
+    /// Nodes whose key is used by two hosts, with both addresses.
     pub cloned: Vec<(NodeId, [SocketAddr; 2])>,
 }
 
-/// This node's knowledge of all.
+/// This node's gossip state.
 pub struct Gossip {
     me: NodeId,
     born: Millis,
     swim: Swim,
     keys: Box<dyn Keys>,
     random: Random,
-    /// Everyone we may greet: who was ever up, and who was announced.
+    /// The nodes to announce to: those that were ever up, and those passed to `announce`.
     contacts: BTreeMap<NodeId, Contact>,
-    /// Who is up.
+    /// The members that are up.
     active: BTreeMap<NodeId, Contact>,
     removed: BTreeSet<NodeId>,
     records: BTreeMap<NodeId, Record>,
     spread: Spread,
     sync: Sync,
     greet_at: Option<Millis>,
-    /// The largest incarnation that anyone claimed for this node's id.
+    /// The highest incarnation that any peer has claimed for this node's ID.
     claimed: u64,
     renew_at: Option<Millis>,
     renewed_at: Option<Millis>,
-    /// To be greeted after the renewal: they believe us dead, or somebody else.
+    /// Peers to announce to after the renewal, because they consider this node dead or know another
+    /// identity for it.
     greet_again: BTreeMap<NodeId, Contact>,
     twins: Twins,
-    /// Of a node's name: the life that held it before, and how often it changed
-    /// hands between two.
+    /// Per node ID: its previous `life`, and how often it has alternated between two.
     flips: BTreeMap<NodeId, (u32, u32)>,
     elsewhere: Elsewhere,
     pings: Pings,
@@ -120,8 +119,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// `epoch`: counts this node's lives as far as it remembers; 0 if it does
-    /// not, and others will say how many there were.
+    /// Creates the gossip state. `epoch` counts this node's starts. Pass 0 if that is unknown, and
+    /// the peers will correct it.
     pub fn new(now: Millis, me: Contact, epoch: u32, seed: [u8; 32], keys: Box<dyn Keys>) -> Self {
         let mut random = Random::new(seed);
         let mut fresh = [0u8; 32];
@@ -129,7 +128,7 @@ impl Gossip {
             chunk.copy_from_slice(&random.word().to_le_bytes());
         }
         let identity = Identity {
-            // Zero is for strangers.
+            // Zero is reserved for placeholder identities.
             life: 1 + random.below(LIVES) as u32,
             ..Identity::stranger(&me)
         };
@@ -160,8 +159,8 @@ impl Gossip {
         }
     }
 
-    /// Says hello to a member that is known from a join or a bulletin, unless
-    /// it is up there already. It is greeted again until it answers.
+    /// Announces this node to a member known from a join or a bulletin, unless it is already up at
+    /// that address. The announcement is repeated until the member responds.
     pub fn announce(&mut self, now: Millis, contact: &Contact) {
         if contact.node == self.me || self.has_left || self.removed.contains(&contact.node) {
             return;
@@ -176,9 +175,9 @@ impl Gossip {
         self.settle(now);
     }
 
-    /// There is a connection to a member, which is at that address. If it was up
-    /// elsewhere it hears who this node is now, and says who it is: both may have
-    /// moved, and who has moved probes nobody until somebody is heard.
+    /// Handles a new connection to a member. If the member was up at another address, the two
+    /// exchange identities: both may have moved, and a node that moved sends no probes until a peer
+    /// contacts it.
     pub fn linked(&mut self, now: Millis, contact: &Contact) {
         self.elsewhere.linked(&contact.node);
         match self.active.get(&contact.node) {
@@ -191,7 +190,7 @@ impl Gossip {
         }
     }
 
-    /// A datagram that the transport knows to be from `from`.
+    /// Handles a datagram whose sender the transport has authenticated as `from`.
     pub fn datagram(&mut self, now: Millis, from: &NodeId, bytes: &[u8]) {
         if self.has_left || self.removed.contains(from) {
             return;
@@ -218,19 +217,19 @@ impl Gossip {
         }
         let known = self.swim.known(from).map(Member::id);
         if let Some(known) = known.filter(|known| known.replaces(&parcel.src)) {
-            // It forgot who it was: nobody would believe it otherwise.
+            // The sender uses an outdated identity, which no member accepts. Notify it.
             let said = Say::Superseded(known.clone());
             self.say(parcel.src.contact(), &said);
             return self.settle(now);
         }
         let me = self.swim.me();
         let was = me.incarnation;
-        // The library drops what is for this node as it was, and says nothing:
-        // two that moved would take each other for dead.
+        // `foca` silently drops datagrams for this node's earlier identity, so two nodes that both
+        // moved would consider each other dead.
         let meant = parcel.meant.as_ref();
         let is_for_past = meant.is_some_and(|of| of.node == me.node && me.replaces(of));
         if parcel.says_down && !self.pings.trusts(from) {
-            // The library would stop answering probes until the renewal.
+            // `foca` would stop answering probes until the renewal.
             if !is_for_past {
                 self.renew_soon(now);
             }
@@ -244,7 +243,7 @@ impl Gossip {
         }
     }
 
-    /// A message that the transport knows to be from `from`.
+    /// Handles a message whose sender the transport has authenticated as `from`.
     pub fn message(&mut self, now: Millis, from: &NodeId, bytes: &[u8]) {
         if self.has_left || self.removed.contains(from) {
             return;
@@ -256,7 +255,7 @@ impl Gossip {
         self.settle(now);
     }
 
-    /// [`Gossip::due`] has come; harmless at any other time.
+    /// Runs the timers. Call it at [`Gossip::due`]. Harmless at any other time.
     pub fn wake(&mut self, now: Millis) {
         if self.has_left {
             return;
@@ -271,7 +270,7 @@ impl Gossip {
         self.settle(now);
     }
 
-    /// When to call [`Gossip::wake`]; `None`: there is nobody else.
+    /// Returns when to call [`Gossip::wake`], or `None` if there are no other nodes.
     pub fn due(&self) -> Option<Millis> {
         let timers = [
             self.swim.due(),
@@ -284,7 +283,7 @@ impl Gossip {
         timers.into_iter().flatten().min()
     }
 
-    /// Others reach this node here from now on.
+    /// Changes this node's advertised address.
     pub fn moved(&mut self, now: Millis, addr: SocketAddr) {
         if self.has_left || self.swim.me().addr == addr {
             return;
@@ -299,8 +298,7 @@ impl Gossip {
         self.settle(now);
     }
 
-    /// Says goodbye: others learn at once that this node went on purpose.
-    /// Nothing is heard or said afterwards.
+    /// Announces a graceful leave to the other members. Nothing is sent or received afterwards.
     pub fn leave(&mut self, now: Millis) {
         if self.has_left {
             return;
@@ -320,13 +318,14 @@ impl Gossip {
         (self.greet_at, self.renew_at) = (None, None);
     }
 
-    /// A member said by another way that it goes, which its goodbyes say, too, unless
-    /// they got lost. If it is there after all, it hears of that and objects.
+    /// Marks a member as gone after it announced its leave outside gossip, in case its leave
+    /// datagrams were lost. If it is still alive, it receives the update and refutes it.
     pub fn farewell(&mut self, now: Millis, node: &NodeId) {
         let known = self.swim.known(node).filter(|known| is_up(known));
         if let Some(known) = known.map(Member::id).filter(|_| !self.has_left) {
             let contact = known.contact();
-            // As in its goodbyes, or it would come up and go down with those again.
+            // Use the same identity as its leave datagrams. Otherwise those would make it come up
+            // and go down again.
             let gone = Identity {
                 incarnation: known.incarnation.saturating_add(1),
                 is_leaving: true,
@@ -338,7 +337,7 @@ impl Gossip {
         }
     }
 
-    /// It is no node of this cluster any more: nothing of it is kept or heard.
+    /// Drops all state of a node that was removed from the cluster, and ignores it from now on.
     pub fn forget(&mut self, now: Millis, node: &NodeId) {
         if *node == self.me || !self.removed.insert(node.clone()) {
             return;
@@ -352,22 +351,22 @@ impl Gossip {
         self.settle(now);
     }
 
-    /// Nodes that were forgotten and shall be heard again: they joined anew.
+    /// Accepts removed nodes again once they have rejoined.
     pub fn readmit(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         self.removed.retain(|node| !is_member(node));
     }
 
-    /// What happened since the last call.
+    /// Returns the output since the last call.
     pub fn take(&mut self) -> Out {
         std::mem::take(&mut self.out)
     }
 
-    /// Where a node is, up or not, as far as is known.
+    /// Returns a node's last known address, whether or not it is up.
     pub fn contact(&self, node: &NodeId) -> Option<&Contact> {
         self.active.get(node).or_else(|| self.contacts.get(node))
     }
 
-    /// Who is up, this node not among them.
+    /// Returns the members that are up, excluding this node.
     pub fn members(&self) -> impl Iterator<Item = &Contact> {
         self.active.values()
     }
@@ -376,24 +375,24 @@ impl Gossip {
         self.active.contains_key(node)
     }
 
-    /// What a node says of itself; this one included, and those that are down.
+    /// Returns a node's record. Also covers this node and nodes that are down.
     pub fn record(&self, node: &NodeId) -> Option<&Record> {
         self.records.get(node)
     }
 
-    /// Which version of the managers' log a node reads, as it says.
+    /// Returns the newest Raft log format version that a node announces it can read.
     pub fn reads(&self, node: &NodeId) -> u16 {
         self.record(node)
             .map_or(0, |record| record.number(record::READS))
     }
 
-    /// Which version of it a manager would have to read and does not; 0: none.
+    /// Returns the log format version that a manager needs but cannot read, or 0.
     pub fn lacks(&self, node: &NodeId) -> u16 {
         self.record(node)
             .map_or(0, |record| record.number(record::LACKS))
     }
 
-    /// Whether its agent ends and is back soon, as it says.
+    /// Returns true if the node has announced that its agent is restarting.
     pub fn is_back_soon(&self, node: &NodeId) -> bool {
         self.record(node)
             .is_some_and(|record| record.part(record::BACK_SOON).is_some())
@@ -403,7 +402,7 @@ impl Gossip {
         self.records.iter()
     }
 
-    /// Leads what membership has to say on, until it has nothing more.
+    /// Processes the output of SWIM until there is none left.
     fn settle(&mut self, now: Millis) {
         loop {
             let said = self.swim.take();
@@ -440,7 +439,7 @@ impl Gossip {
                     self.came_up(now, &new);
                 }
             }
-            // It was declared dead, and is not.
+            // This node was wrongly declared dead.
             OwnedNotification::Defunct if !self.swim.me().is_leaving => self.renew_soon(now),
             OwnedNotification::Defunct
             | OwnedNotification::Active
@@ -455,7 +454,7 @@ impl Gossip {
         }
         self.pings.cancel(&id.node);
         let contact = id.contact();
-        // Who is announced is known for sure; of others there may be too many.
+        // Nodes passed to `announce` are known to exist. Limit the number of others.
         if self.contacts.len() < NODES_MAX || self.contacts.contains_key(&id.node) {
             self.contacts.insert(id.node.clone(), contact.clone());
         }
@@ -483,7 +482,7 @@ impl Gossip {
         self.out.down.push((id.node.clone(), id.is_leaving));
     }
 
-    /// Says hello to a few of those who are not up.
+    /// Announces this node to a few random nodes that are not up.
     fn greet(&mut self, now: Millis) {
         const AT_ONCE: usize = 2;
         let missing = self.contacts.len().saturating_sub(self.active.len());
@@ -500,7 +499,7 @@ impl Gossip {
         }
     }
 
-    /// Somebody is said to have this node's id.
+    /// Handles an identity that a peer reports for this node's ID.
     fn claim(&mut self, now: Millis, claim: &Identity) {
         if claim.node != self.me {
             return;
@@ -512,7 +511,7 @@ impl Gossip {
             let most = identity::believable(me.incarnation, CLAIM_STEP);
             self.claimed = self.claimed.max(claim.incarnation.min(most));
             self.renew_soon(now);
-            // What that one has signed tells whether it is a twin.
+            // Fetch the record signed by that identity, which shows whether it is a clone.
             let near = self.swim.neighbours();
             if is_other_life && !near.is_empty() {
                 let whom = near[self.random.below(near.len())].node.clone();
@@ -545,13 +544,13 @@ impl Gossip {
         }
     }
 
-    /// Above all that anybody claimed, which may be a liar's.
+    /// Returns an incarnation above every claimed one, including forged ones.
     fn next_incarnation(&self) -> u64 {
         let last = self.swim.me().incarnation.max(self.claimed);
         last.saturating_add(1)
     }
 
-    /// That one must hear who this node is now.
+    /// Announces this node's identity to `contact`, after the renewal if one is pending.
     fn greet_later(&mut self, now: Millis, contact: Contact) {
         if self.renew_at.is_some() {
             self.greet_again.insert(contact.node.clone(), contact);
@@ -561,7 +560,7 @@ impl Gossip {
         }
     }
 
-    /// Counts how often two lives take a name from each other.
+    /// Counts how often a node ID alternates between two `life` numbers, to detect clones.
     fn flipped(&mut self, old: &Identity, new: &Identity) {
         let is_crowded = self.flips.len() >= NODES_MAX && !self.flips.contains_key(&new.node);
         if old.life == new.life || is_crowded || self.removed.contains(&new.node) {

@@ -1,13 +1,13 @@
-//! The few members that a node talks to by itself, however many there are.
+//! Limits the members that a node contacts on its own initiative, regardless of cluster size.
 //!
-//! Who probes all by turns keeps a connection to each, or pays a handshake for every
-//! probe. So probes, news and comparisons go to the nearest [`NEIGHBOURS`] of those that
-//! are up, by a distance that is a hash of both ids (rendezvous hashing: Thaler and
-//! Ravishankar, 1998). It is the same from both ends, so they mostly choose each other,
-//! and the graph is a random one, on which news travel as fast as among all.
+//! Probing all members in turn would need a connection to each, or a handshake per probe. So
+//! probes, updates and digest comparisons go to the nearest [`NEIGHBOURS`] live members. The
+//! distance is a hash of both IDs (rendezvous hashing: Thaler and Ravishankar, 1998). It is
+//! symmetric, so nodes mostly choose each other. The graph is random, so updates spread as fast as
+//! in a full mesh.
 //!
-//! **Invariant:** a neighbour that is down makes room for the next, so the dead are
-//! found however many they are. In a smaller cluster all are neighbours.
+//! Invariant: a neighbour that goes down is replaced by the next nearest member, so any number of
+//! failures is detected. In a smaller cluster all members are neighbours.
 
 use super::identity::Identity;
 use bytes::{Buf, BufMut};
@@ -15,40 +15,40 @@ use foca::{Codec, Header, Member, Message, PostcardCodec};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A megabyte of connections, each of which has a probe twice a minute: firewalls
-/// remember them.
+/// Number of neighbours. Their connections take about 1 MB, and each carries a probe twice a
+/// minute, which keeps firewall state alive.
 pub(super) const NEIGHBOURS: usize = 64;
 
 /// The distance of the farthest neighbour.
 ///
-/// The library has no word for whom to probe, but it takes a codec: this one writes no
-/// probe of anybody farther, and the library, asked again, goes on to the next member.
+/// `foca` has no way to choose probe targets, but it accepts a codec. This codec fails to encode
+/// probes of farther members, and on the retry `foca` moves on to the next member.
 #[derive(Clone, Default)]
 pub(super) struct Horizon(Arc<AtomicU64>);
 
 #[derive(Default)]
 pub(super) struct Neighbours {
     pub(super) horizon: Horizon,
-    /// `None`: to be chosen anew.
+    /// The cached neighbours. `None` if they must be recomputed.
     chosen: Option<Vec<Identity>>,
     are_all: bool,
     turn: usize,
 }
 
 impl Neighbours {
-    /// Somebody came, went or is another.
+    /// Invalidates the cache after a membership change.
     pub(super) fn outdate(&mut self) {
         self.chosen = None;
     }
 
-    /// Says whether all members are, whatever their number.
+    /// Sets whether all members are neighbours, regardless of their number.
     pub(super) fn widen(&mut self, are_all: bool) {
         if std::mem::replace(&mut self.are_all, are_all) != are_all {
             self.outdate();
         }
     }
 
-    /// Those of `me` among the members that are up.
+    /// Returns the neighbours of `me` among the members that are up.
     pub(super) fn of<'a>(
         &mut self,
         me: &Identity,
@@ -68,8 +68,8 @@ impl Neighbours {
         })
     }
 
-    /// News that the library sends to somebody far, as they are for the next neighbour.
-    /// `None`: the datagram goes as it is.
+    /// Readdresses a gossip datagram that `foca` sends to a non-neighbour to the next neighbour in
+    /// turn. Returns `None` if the datagram should be sent unchanged.
     pub(super) fn redirect<'a>(
         &mut self,
         mut data: &[u8],
@@ -93,7 +93,8 @@ impl Neighbours {
     }
 }
 
-/// By SplitMix64's last step (Steele, Lea and Flood, 2014), twice.
+/// Returns a symmetric hash of two IDs. Applies the finalizer of SplitMix64 (Steele, Lea and Flood,
+/// 2014) twice.
 fn distance(one: &Identity, other: &Identity) -> u64 {
     let mix = |word: u64| {
         let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

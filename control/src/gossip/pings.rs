@@ -17,11 +17,12 @@ use crate::wire::Contact;
 use foca::{Member, State};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Between two pings of one node, in ms.
+/// Interval between pings of one node, in ms.
 const PING_MS: u64 = 200;
-/// Nodes that are pinged at the same time.
+/// Maximum number of nodes pinged at the same time.
 const TARGETS_MAX: usize = 128;
-/// The share of those that may be unknown nodes, which a liar can invent.
+/// Limit on targets above which unknown nodes are not pinged. A malicious member can invent such
+/// nodes.
 const STRANGERS_MAX: usize = 32;
 /// An untrusted member may raise this node's SWIM incarnation up to here. Near
 /// the end of its range the node could not refute a suspicion any more.
@@ -38,11 +39,11 @@ struct Target {
 #[derive(Default)]
 pub(super) struct Pings {
     targets: BTreeMap<NodeId, Target>,
-    /// When a node's last datagram arrived here.
+    /// When each node's last datagram arrived here.
     heard_at: BTreeMap<NodeId, Millis>,
-    /// When its last datagram arrived at another member, as that one reports.
+    /// When each node's last datagram arrived at another member, as reported by that member.
     witnessed_at: BTreeMap<NodeId, Millis>,
-    /// Those times have changed for a node that is down.
+    /// One of these times has changed for a node that is down.
     has_news: bool,
     /// `None`: every member is trusted.
     trusted: Option<BTreeSet<NodeId>>,
@@ -96,7 +97,7 @@ impl Gossip {
         self.swim.known(node).map_or(0, |member| member.id().life)
     }
 
-    /// Returns the least time from a node's failure until it is down, in ms.
+    /// Returns the minimum time from a node's failure until it is declared down, in ms.
     pub(crate) fn detection_ms(&self) -> u64 {
         PROBE_MS + self.swim.suspicion_ms()
     }
@@ -112,9 +113,9 @@ impl Gossip {
         std::mem::take(&mut self.pings.has_news)
     }
 
-    /// Follows up on a node that went down: tells the managers when it was last
-    /// heard here, and pings it for as long as a stall can last. Of the workers
-    /// only those do so that it talked to, which keeps the traffic flat.
+    /// Follows up on a node that went down: reports to the managers when its last datagram arrived
+    /// here, and pings it for as long as a stall can last. Among the workers, only those that it
+    /// recently contacted do so, which keeps the traffic constant.
     pub(crate) fn watch_for_return(&mut self, now: Millis, node: &NodeId, managers: &[NodeId]) {
         let ago_ms = self.pings.heard_at.get(node).map(|at| now.since(*at));
         let ago_ms = ago_ms.filter(|ago_ms| *ago_ms <= STALL_MS_MAX);
@@ -159,7 +160,7 @@ impl Gossip {
     pub(super) fn ping_if_due(&mut self, now: Millis) {
         let over = self.pings.targets.extract_if(.., |_, of| of.until <= now);
         for (node, target) in over {
-            // Unsent pings mean that this process stood still.
+            // Unsent pings mean that this process was stalled.
             if target.is_accused && target.next_at >= target.until {
                 self.swim.declare_down(now, &node);
             }
@@ -196,8 +197,8 @@ impl Gossip {
         members
     }
 
-    /// The library stops answering probes when it hears that this node is down,
-    /// so this node renews its identity instead of passing that on.
+    /// Returns true if an untrusted update about this node may be passed to `foca`. `foca` stops
+    /// answering probes once this node is reported down, so this node renews its identity instead.
     fn vet_own(&mut self, now: Millis, member: &Member<Identity>) -> bool {
         let is_refutable = !is_down(member) && member.incarnation() < INCARNATION_MAX;
         if !is_refutable && member.state() != State::Alive && member.id() == self.swim.me() {
@@ -206,7 +207,7 @@ impl Gossip {
         is_refutable
     }
 
-    /// Asks a node itself whether a claim about it is true.
+    /// Verifies a claim about a node by pinging that node directly.
     fn check(&mut self, now: Millis, claim: &Member<Identity>) {
         let node = &claim.id().node;
         let known = self.swim.known(node).map(Member::id);

@@ -1,86 +1,83 @@
-//! What a node says of itself to everyone: parts, each replaced as a whole,
-//! signed together by their owner.
+//! The record that each node publishes about itself. It consists of parts that are replaced
+//! individually and signed together by their owner.
 //!
-//! **Invariant:** a record is what its owner signed, whoever passed it on; of
-//! two the larger (epoch, version) is right. Parts of a kind that this build
-//! does not know are kept, signed and passed on unread, so that versions mix.
-//! It does not know who lives.
+//! Invariants: a record is exactly what its owner signed, whichever node forwarded it. Of two
+//! records, the one with the higher (epoch, version) wins. Parts of unknown kinds are stored,
+//! covered by the signature and forwarded undecoded, so that different versions interoperate.
 //!
-//! Every node keeps the records of all, so they are kept as the bytes that were
-//! signed, a tenth of what they are when read, and read when somebody asks.
+//! Every node stores all records. They are kept as the signed bytes, a tenth of the decoded size,
+//! and decoded on demand.
 
 use crate::model::*;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Signs what this node says, and checks what others say.
+/// Signs this node's record and verifies those of other nodes.
 pub trait Keys: Send {
     fn sign(&self, bytes: &[u8]) -> Vec<u8>;
-    /// The public half, as others need it for [`Keys::verify`].
+    /// Returns the public key, in the form that [`Keys::verify`] takes.
     fn public(&self) -> Vec<u8>;
-    /// Whether `public` is the key that `node` is named after, and made this
-    /// signature of these bytes.
+    /// Returns true if the ID `node` is derived from the key `public`, and `signature` is that
+    /// key's signature of `bytes`.
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool;
 }
 
-/// A task of a service, as its node sees it.
+/// A task of a service, as reported by its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     pub service: ServiceId,
     pub slot: u64,
-    /// Which try; with the assignment it gives the task's id.
+    /// The attempt number. Together with the assignment it determines the task ID.
     pub attempt: u32,
     pub state: TaskState,
     pub health: Health,
     pub container: ContainerId,
     pub addresses: Vec<Address>,
-    /// Wanted, running and healthy: may be sent to.
+    /// The task is desired, running and healthy, so it may receive traffic.
     pub serves: bool,
 }
 
 impl Endpoint {
-    /// The id of the task of this assignment's endpoint.
+    /// Returns the ID of this endpoint's task.
     pub fn task(&self, assignment: &AssignmentId) -> TaskId {
         TaskId::of(assignment, self.attempt)
     }
 }
 
-/// How busy a node is, in sixteenths of what it has. Whoever measures says
-/// another load only when it differs by [`Load::STEP`], so that idle stays
-/// silent.
+/// A node's load, in sixteenths of its capacity. A new value is published only when it differs by
+/// [`Load::STEP`], so that an idle node sends no updates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
-    /// Above 16 when more wants to run than there are CPUs.
+    /// Exceeds 16 when there are more runnable processes than CPUs.
     pub cpu: u8,
     pub memory: u8,
 }
 
 impl Load {
-    /// Sixteenths; a smaller difference is no news.
+    /// The smallest change worth publishing, in sixteenths.
     pub const STEP: u8 = 2;
 
-    /// Whether it is worth saying where `self` was said before.
+    /// Returns true if `next` differs enough from the published `self` to be published.
     pub fn is_news(self, next: Self) -> bool {
         self.cpu.abs_diff(next.cpu) >= Self::STEP || self.memory.abs_diff(next.memory) >= Self::STEP
     }
 }
 
-/// The images that a node holds, by the manifests and indexes that lead to them:
-/// others look there for who has one.
+/// The images on a node, identified by their manifest and index digests. Other nodes use this to
+/// find a peer that has an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Images {
     pub count: u32,
-    /// The first eight bytes of their digests, in order: [`IMAGES_MAX`] at most.
+    /// The first eight bytes of each digest, sorted. At most [`IMAGES_MAX`].
     pub ids: Vec<u64>,
 }
 
-/// Digests that a record names, eight bytes each; of more only the number is
-/// said.
+/// Maximum number of digests in a record, at eight bytes each. Further ones are only counted.
 pub const IMAGES_MAX: usize = 128;
 
 impl Images {
-    /// Of those with these digests, in any order.
+    /// Builds the list from digest prefixes in any order.
     pub fn of(ids: impl IntoIterator<Item = u64>) -> Self {
         let all: BTreeSet<u64> = ids.into_iter().collect();
         Self {
@@ -90,52 +87,48 @@ impl Images {
     }
 }
 
-/// How a node is doing, as its agent measures it now and then.
+/// A node's condition, which its agent measures periodically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
     pub load: Load,
     pub images: Images,
-    /// Where its containers' traffic to other nodes comes from and goes to;
-    /// `None`: where the node itself is reached.
+    /// The address for container traffic between nodes. `None` means the node's own address.
     pub data_path: Option<IpAddr>,
-    /// Its kernel has no VXLAN, or may not use it: frames come and go in
-    /// datagrams between nodes.
+    /// The kernel lacks VXLAN or may not use it, so overlay frames are tunneled in datagrams
+    /// between nodes.
     pub lacks_vxlan: bool,
-    /// Largest packet of the link that this traffic takes, or that gets through
-    /// to all others, in bytes; `None`: it is not known, or the node does not
-    /// say.
+    /// The MTU of the data path's link, or of the path to all other nodes, in bytes. `None` if
+    /// unknown or not reported.
     pub link_mtu: Option<u32>,
-    /// In order.
+    /// The ports that host processes listen on, sorted.
     pub listeners: Vec<Listener>,
 }
 
-/// All that a node says of itself.
+/// The decoded contents of a node's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Body {
     /// Platform, resources and engine labels.
     pub description: NodeDescription,
     pub condition: Condition,
     pub endpoints: BTreeMap<AssignmentId, Endpoint>,
-    /// The node's own, on the cluster's networks.
+    /// The node's own addresses on the cluster's networks.
     pub addresses: Vec<Address>,
-    /// Its running containers that have names of their own, on the cluster's
-    /// networks.
+    /// The DNS names of its running standalone containers on the cluster's networks.
     pub names: Vec<ContainerNames>,
-    /// Which version of the managers' log it reads, at most. 0: it does not
-    /// say, and reads the first.
+    /// The newest Raft log format version that the node reads. 0 means unreported, which implies
+    /// the first version.
     pub reads: u16,
-    /// It is a manager, and its log needs that version, which it cannot read.
-    /// 0: it reads all.
+    /// The format version that this manager's log requires but that it cannot read, or 0.
     pub lacks: u16,
-    /// Its agent ends, its containers run on, and it is back soon.
+    /// The agent is restarting, and its containers keep running.
     pub is_back_soon: bool,
 }
 
-/// Names a part: its kind, and which one of that kind.
+/// Identifies a part by its kind and by an ID within that kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Key(u8, String);
 
-/// The kinds of parts. A new idea is a new kind, never a changed one.
+/// The kinds of parts. Add a new kind for new data, and never change an existing one.
 const DESCRIPTION: u8 = 0;
 const LOAD: u8 = 1;
 const ENDPOINT: u8 = 2;
@@ -153,12 +146,12 @@ const MANAGERS: u8 = 15;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
-/// The parts of a body, each in postcard.
+/// The parts of a body, each encoded with postcard.
 pub(super) type Parts = BTreeMap<Key, Vec<u8>>;
 
-/// Parts of one record. A board runs some hundred tasks at most.
+/// Maximum number of parts in a record. A node runs a few hundred tasks at most.
 const PARTS_MAX: usize = 4096;
-/// All parts of one record together, in bytes.
+/// Maximum total size of a record's parts, in bytes.
 const BYTES_MAX: usize = 512 << 10;
 
 impl Body {
@@ -208,8 +201,7 @@ impl Body {
         parts
     }
 
-    /// What this build can read of them. A part that its owner wrote in
-    /// another way than we know is passed over.
+    /// Decodes the parts that this build understands, and skips unknown or undecodable ones.
     fn of(parts: Pieces<'_>) -> Self {
         let mut body = Self::default();
         for ((kind, id), bytes) in parts {
@@ -244,54 +236,54 @@ fn read<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
         .map(|(value, _)| value)
 }
 
-/// How new a record is.
+/// The version of a record.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Stamp {
-    /// Unlike for each life of its owner, and larger for one that learnt of
-    /// the one before: the upper half counts, the lower is drawn.
+    /// Differs for each start of the owner, and is higher once the owner has learned of the
+    /// previous one. The upper 32 bits are a counter, the lower 32 are random.
     pub epoch: u64,
-    /// Counts the changes of an epoch, from 1.
+    /// Counts the changes within an epoch, from 1.
     pub version: u64,
 }
 
-/// What one node says of itself, as its owner signed it.
+/// A node's record, as signed by its owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub stamp: Stamp,
-    /// [`Parts`] in postcard.
+    /// [`Parts`], encoded with postcard.
     parts: Box<[u8]>,
     public: Box<[u8]>,
     pub(super) signature: Box<[u8]>,
 }
 
-/// [`Parts`] as they lie in a record.
+/// A borrowed view of the [`Parts`] in a record.
 type Pieces<'a> = Vec<((u8, &'a str), &'a [u8])>;
 
-/// How a record came to be what it is now. Whoever has any version from
-/// `since` on gets the same record out of it, and the signature shows it.
+/// An update to a record. Applying it to any version from `since` on yields the same record, which
+/// the signature confirms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Delta {
     pub node: NodeId,
     pub stamp: Stamp,
-    /// A version of the same epoch; 0: these are all parts.
+    /// The base version, in the same epoch. 0 if the delta contains all parts.
     pub since: u64,
-    /// `None`: the part is gone.
+    /// The changed parts. `None` removes a part.
     pub parts: Vec<(Key, Option<Vec<u8>>)>,
     pub public: Vec<u8>,
     pub signature: Vec<u8>,
 }
 
-/// What came of a delta.
+/// The result of applying a delta.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Merged {
     News(Box<Record>),
-    /// We have it, or a newer one.
+    /// The local record is the same or newer.
     Old,
-    /// We lack what it builds on.
+    /// The delta's base version is missing locally.
     Gap,
-    /// Not what its owner signed, or too large.
+    /// The signature is invalid or the record is too large.
     Bad,
 }
 
@@ -319,22 +311,22 @@ impl Record {
         }
     }
 
-    /// What it says, read anew at each call.
+    /// Decodes the record. The result is not cached.
     pub fn body(&self) -> Body {
         Body::of(self.pieces())
     }
 
-    /// The same of one number that is 0 when it is not said.
+    /// Decodes a numeric part. Returns 0 if it is absent.
     pub(super) fn number(&self, kind: u8) -> u16 {
         self.part(kind).and_then(read).unwrap_or_default()
     }
 
-    /// The same of these alone.
+    /// Decodes only the listeners.
     pub fn listeners(&self) -> Vec<Listener> {
         self.part(LISTENERS).and_then(read).unwrap_or_default()
     }
 
-    /// The same of this alone.
+    /// Decodes only the description.
     pub fn description(&self) -> NodeDescription {
         self.part(DESCRIPTION).and_then(read).unwrap_or_default()
     }
@@ -344,20 +336,21 @@ impl Record {
         self.part(MANAGERS).and_then(read).unwrap_or_default()
     }
 
-    /// Whether it names an image by this start of a digest.
+    /// Returns true if the record lists an image with this digest prefix.
     pub fn holds(&self, start: u64) -> bool {
         let images = self.part(IMAGES).and_then(read::<Images>);
         images.is_some_and(|images| images.ids.contains(&start))
     }
 
-    /// The tasks that it names, also those of which this build reads no more.
+    /// Returns the assignments in the record, including those whose endpoint this build cannot
+    /// decode.
     pub fn tasks(&self) -> BTreeSet<AssignmentId> {
         let pieces = self.pieces().into_iter();
         let tasks = pieces.filter(|((kind, _), _)| *kind == ENDPOINT);
         tasks.map(|((_, id), _)| id.into()).collect()
     }
 
-    /// A part that there is one of at most.
+    /// Returns the part of a kind that occurs at most once.
     pub(super) fn part(&self, kind: u8) -> Option<&[u8]> {
         let mut pieces = self.pieces().into_iter();
         pieces.find(|((of, _), _)| *of == kind).map(|of| of.1)
@@ -371,17 +364,17 @@ impl Record {
     }
 
     fn pieces(&self) -> Pieces<'_> {
-        // It was written here, in `packed`.
+        // Cannot fail, because `packed` produced these bytes.
         postcard::from_bytes(&self.parts).unwrap_or_default()
     }
 
-    /// All of it.
+    /// Returns a delta that contains the entire record.
     pub(super) fn whole(&self, node: &NodeId) -> Delta {
         let parts = self.parts().into_iter();
         self.delta(node, 0, parts.map(|(key, part)| (key, Some(part))))
     }
 
-    /// What changed since a version.
+    /// Returns a delta with the `parts` that changed after version `since`.
     pub(super) fn delta(
         &self,
         node: &NodeId,
@@ -398,7 +391,7 @@ impl Record {
         }
     }
 
-    /// What `delta` makes of the record that we have.
+    /// Applies `delta` to the local record `had` and verifies the signature.
     pub(super) fn merge(keys: &dyn Keys, had: Option<&Self>, delta: &Delta) -> Merged {
         if had.is_some_and(|had| had.stamp >= delta.stamp) {
             return Merged::Old;
@@ -428,8 +421,8 @@ impl Record {
         let parts = packed(&parts);
         let signed = signed(&delta.node, delta.stamp, &parts);
         if !keys.verify(&delta.node, &delta.public, &signed, &delta.signature) {
-            // Perhaps built on what its owner said in another life, with the
-            // same numbers: the whole will show.
+            // The base may be from another run of the owner with the same stamp. The full record
+            // will settle it.
             let is_whole = delta.since == 0;
             return if is_whole { Merged::Bad } else { Merged::Gap };
         }
@@ -443,7 +436,7 @@ impl Record {
 }
 
 impl Delta {
-    /// About what it takes on the wire, in bytes.
+    /// Returns the approximate encoded size, in bytes.
     pub(super) fn weight(&self) -> usize {
         const FIXED: usize = 160;
         let parts = self.parts.iter();
@@ -454,7 +447,7 @@ impl Delta {
     }
 }
 
-/// What differs from `old` in `new`: the keys of parts put, changed or gone.
+/// Returns the keys of the parts that were added, changed or removed between `old` and `new`.
 pub(super) fn difference(old: &Parts, new: &Parts) -> Vec<Key> {
     let changed = new
         .iter()
@@ -468,7 +461,7 @@ fn packed(parts: &Parts) -> Box<[u8]> {
     postcard::to_allocvec(parts).unwrap_or_default().into()
 }
 
-/// What the owner puts its name to; `parts` as they are [`packed`].
+/// Returns the bytes that the owner signs. `parts` comes from [`packed`].
 fn signed(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
     let mut bytes = postcard::to_allocvec(&("skep record 1", node, stamp)).unwrap_or_default();
     bytes.extend_from_slice(parts);
@@ -480,7 +473,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_is_named_also_where_a_newer_node_says_more_than_is_read() {
+    fn tasks_include_endpoints_that_cannot_be_decoded() {
         let unreadable = (Key(ENDPOINT, "a1".into()), Vec::new());
         let record = Record {
             stamp: Stamp::default(),

@@ -1,23 +1,22 @@
-//! What was dropped of what others said, counted and told.
+//! Counts and logs rejected gossip input.
 //!
-//! **Invariant:** a peer that goes on and on fills no log: a line is written
-//! whenever a count has doubled.
+//! Invariant: a peer cannot flood the log, because a line is written only when a count has doubled.
 
 use crate::model::NodeId;
 
-/// Why something is dropped.
+/// The reason for rejecting input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Why {
     /// A datagram that claimed another sender.
     Forged,
     Unreadable,
-    /// A record that its owner did not sign, or too large.
+    /// A record that has an invalid signature or is too large.
     Record,
-    /// More nodes than are kept.
+    /// The node limit was reached.
     Crowded,
 }
 
-/// What was dropped since the start.
+/// Rejection counts since startup, by reason.
 #[derive(Debug, Default)]
 pub(super) struct Refused([u64; 4]);
 

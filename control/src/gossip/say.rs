@@ -1,8 +1,7 @@
-//! What gossip says on its lanes, and how it is read. [`Say::Records`] up to
-//! [`Say::Down`] are sync, which `wire` tells by their numbers.
+//! Gossip messages and their encoding. [`Say::Records`] through [`Say::Down`] are sync messages,
+//! which `wire` recognizes by their variant numbers.
 //!
-//! **Invariant:** variants and fields are only added at the end; what cannot
-//! be read is dropped whole.
+//! Invariant: variants and fields are only appended. An undecodable message is dropped entirely.
 
 use super::elsewhere::Translated;
 use super::identity::Identity;
@@ -11,16 +10,16 @@ use crate::model::NodeId;
 use foca::Member;
 use serde::{Deserialize, Serialize};
 
-/// Buckets that nodes are put into for comparison.
+/// Number of buckets that nodes are hashed into for digest comparison.
 pub(super) const BUCKETS: usize = 64;
 
-/// Largest message taken in, in bytes: room for the largest record.
+/// Maximum size of a received message, in bytes. Large enough for the largest record.
 pub(super) const MESSAGE_MAX: usize = 1 << 20;
 
-/// A record is added to a message while it is shorter, in bytes.
+/// Records are added to a message until it reaches this size, in bytes.
 pub(super) const MESSAGE_FULL: usize = 64 << 10;
 
-/// A line of a digest: who lives, and how new its record is.
+/// A digest entry: a live member and the version of its record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub id: Identity,
@@ -29,31 +28,32 @@ pub(super) struct Entry {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Say {
-    /// Fresh changes, to be passed on.
+    /// New changes, which the recipient forwards.
     News(Vec<Delta>),
-    /// Records that were asked for or are missing over there.
+    /// Records that the recipient requested or lacks.
     Records(Vec<Delta>),
-    /// The whole records of these nodes, please.
+    /// Requests the full records of these nodes.
     Want(Vec<NodeId>),
-    /// Everything I know in one number; if yours differs, send `Buckets`.
+    /// A hash of the sender's entire state. If its own differs, the recipient replies with
+    /// `Buckets`.
     Root(u64),
-    /// One number a bucket; [`BUCKETS`] of them.
+    /// One hash for each of the [`BUCKETS`] buckets.
     Buckets(Vec<u64>),
-    /// All I know in these buckets, because yours differ.
+    /// All of the sender's entries in the buckets whose hashes differ.
     Entries {
         buckets: Vec<u8>,
         entries: Vec<Entry>,
     },
-    /// What you lack of the buckets that you sent.
+    /// The entries that the recipient lacks in the buckets that it sent.
     Lacking(Vec<Entry>),
-    /// These are dead.
+    /// Members that the sender considers down.
     Down(Vec<Member<Identity>>),
-    /// You were known as this before, which counts for more than what you are
-    /// now: be more.
+    /// An earlier identity of the recipient that outranks its current one. The recipient must raise
+    /// its incarnation.
     Superseded(Identity),
-    /// You are not where you say, as your packets come from somewhere else.
+    /// The recipient's packets come from another address than its advertised one.
     Translated(Translated),
-    /// To managers: the last datagram of a node that went down arrived so long ago.
+    /// Reports to a manager how long ago the last datagram of a down node arrived.
     LastHeard { node: NodeId, ago_ms: u64 },
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use crate::wire::{Contact, Lane, Message};
 
     #[test]
-    fn comparisons_and_repairs_have_a_lane_beside_that_of_news() {
+    fn sync_messages_use_a_separate_lane_from_updates() {
         let somebody = Identity::stranger(&Contact {
             node: "n1".into(),
             addr: "192.0.2.1:2377".parse().expect("an address"),

@@ -1,9 +1,8 @@
-//! News on their way: this node's own changes, and those of others that are
-//! still being passed on.
+//! Disseminates record changes: publishes this node's own and forwards those of other nodes.
 //!
-//! **Invariant:** a change leaves at once, several within [`PUBLISH_EVERY`]
-//! leave together; every node passes a change on for a bounded number of
-//! rounds, and never to somebody who is known to have it.
+//! Invariants: a change is published at once, and further changes within [`PUBLISH_EVERY`] are
+//! batched. Each node forwards a change for a bounded number of rounds, and never to a peer that is
+//! known to have it.
 
 use super::record::{Body, Delta, Key, Merged, Record, Stamp, difference};
 use super::refused::Why;
@@ -12,50 +11,50 @@ use super::{Gossip, NODES_MAX};
 use crate::model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Changes of one node leave no more often, in ms.
+/// Minimum interval between publications of this node's record, in ms.
 const PUBLISH_EVERY: u64 = 200;
-/// News are passed on so often, in ms, ...
+/// Interval between forwarding rounds, in ms.
 const ROUND_EVERY: u64 = 100;
-/// ... to so many members.
+/// Number of members that each round forwards to.
 const FAN_OUT: usize = 3;
-/// A delta tells what changed in this time, in ms, so that who missed the one
-/// before can use it all the same.
+/// A delta covers the changes of this period, in ms, so that a peer that missed the previous delta
+/// can still apply it.
 const WINDOW: u64 = 3_000;
-/// Changes within the window; beyond it the window is shorter.
+/// Maximum number of changes in the window. With more, the window shrinks.
 const WINDOW_CHANGES_MAX: usize = 32;
-/// So many repaired records at once are passed on like news.
+/// A repair of at most this many records is forwarded like new changes.
 const REPAIRED_MAX: usize = 16;
-/// The whole of a record is not asked for again within this, in ms.
+/// Minimum interval between requests for the same full record, in ms.
 const ASK_AGAIN: u64 = 1_000;
 
-/// A change of some node.
+/// A record change that is being forwarded.
 struct Rumor {
     delta: Delta,
     rounds: u32,
-    /// Who has it, as far as is known.
+    /// The members that are known to have it.
     told: BTreeSet<NodeId>,
 }
 
 pub(super) struct Spread {
     epoch: u64,
-    /// What this node says of itself.
+    /// The published body of this node's record.
     said: Body,
-    /// The managers that it vouches for.
+    /// The managers that this node vouches for.
     managers: Vec<NodeId>,
-    /// What it is to say next.
+    /// The body to publish next.
     staged: Option<Body>,
     publish_at: Option<Millis>,
     published_at: Option<Millis>,
-    /// Versions of this epoch with what they changed.
+    /// Recent versions of this epoch, each with its time and changed parts.
     history: VecDeque<(u64, Millis, Vec<Key>)>,
     rumors: BTreeMap<NodeId, Rumor>,
     round_at: Option<Millis>,
-    /// When a whole record was asked for.
+    /// When each node's full record was last requested.
     asked: BTreeMap<NodeId, Millis>,
 }
 
 impl Spread {
-    /// `life`: unlike that of any other start of this node.
+    /// Creates the state. `life` must differ for every start of this node.
     pub(super) fn new(epoch: u32, life: u32) -> Self {
         Self {
             epoch: u64::from(epoch) << 32 | u64::from(life),
@@ -82,8 +81,7 @@ impl Spread {
 }
 
 impl Gossip {
-    /// What this node says of itself from now on. Nothing happens if it said
-    /// so already.
+    /// Sets the body of this node's record. Does nothing if it is unchanged.
     pub fn set_own(&mut self, now: Millis, body: Body) {
         let has_said = self.records.contains_key(&self.me);
         let said = has_said.then_some(&self.spread.said);
@@ -91,13 +89,14 @@ impl Gossip {
         if self.has_left || last == Some(&body) {
             return;
         }
-        // It may be behind a router that lets in only those whom it has called.
+        // A node without VXLAN may be behind a router that admits only peers that the node has
+        // contacted.
         self.swim.widen(body.condition.lacks_vxlan);
         let are_last_words = body.is_back_soon;
         self.spread.staged = Some(body);
         self.publish_soon(now);
         if are_last_words {
-            // Nobody may be there to say it later.
+            // Publish now, because the agent is about to exit.
             self.spread.publish_at = Some(now);
         }
         self.settle(now);
@@ -111,7 +110,7 @@ impl Gossip {
         }
     }
 
-    /// Does what is due of both kinds.
+    /// Publishes and forwards changes if either is due.
     pub(super) fn spread_if_due(&mut self, now: Millis) {
         if self.spread.publish_at.is_some_and(|at| at <= now) {
             self.spread.publish_at = None;
@@ -123,7 +122,7 @@ impl Gossip {
         }
     }
 
-    /// Takes in records from `from`; `is_news`: they shall be passed on.
+    /// Merges deltas received from `from`. If `is_news`, they are forwarded.
     pub(super) fn take_deltas(
         &mut self,
         now: Millis,
@@ -133,8 +132,8 @@ impl Gossip {
     ) {
         let mut gaps = Vec::new();
         let mut forgotten = false;
-        // What is repaired here may be missing elsewhere, unless it is just we
-        // who lacked a lot.
+        // A record that was missing here may be missing elsewhere too, unless this node lacked
+        // many.
         let is_news = is_news || deltas.len() <= REPAIRED_MAX;
         for delta in deltas {
             if self.removed.contains(&delta.node) {
@@ -153,7 +152,8 @@ impl Gossip {
                 Merged::News(record) => self.keep(now, from, delta, *record, is_news),
                 Merged::Old => {
                     let is_known = had.is_some_and(|had| had.stamp == delta.stamp);
-                    // Its owner does not know how far it had come.
+                    // The owner sent an outdated version of its own record, so it has lost its
+                    // state.
                     forgotten |= !is_known && delta.node == *from;
                     if is_known && let Some(rumor) = self.spread.rumors.get_mut(&delta.node) {
                         rumor.told.insert(from.clone());
@@ -169,7 +169,7 @@ impl Gossip {
         self.ask(now, from, gaps);
     }
 
-    /// Sends whole records, in messages that are not too large.
+    /// Sends full records, split into messages of bounded size.
     pub(super) fn send_records(&mut self, to: &NodeId, nodes: impl IntoIterator<Item = NodeId>) {
         let Some(contact) = self.contact(to).cloned() else {
             return;
@@ -192,7 +192,7 @@ impl Gossip {
         }
     }
 
-    /// Asks for whole records, each not too often.
+    /// Requests full records, each at most once per `ASK_AGAIN`.
     pub(super) fn ask(&mut self, now: Millis, whom: &NodeId, mut nodes: Vec<NodeId>) {
         let asked = &mut self.spread.asked;
         asked.retain(|_, at| now.since(*at) < ASK_AGAIN);
@@ -222,9 +222,9 @@ impl Gossip {
         }
     }
 
-    /// Others know something of this node. If it is more than it knows itself,
-    /// it lived before and forgot: it begins an epoch above that one. Only
-    /// what it signed counts, so that nobody else can drive its numbers up.
+    /// Handles a delta of this node's own record. If it is newer than the local one, it comes from
+    /// an earlier run, and this node starts a higher epoch. Only records with this node's signature
+    /// count, so that no peer can inflate its epoch.
     fn hear_of_own(&mut self, now: Millis, from: &NodeId, delta: &Delta, gaps: &mut Vec<NodeId>) {
         let own = self.records.get(&self.me);
         let is_same = own.is_some_and(|own| *own.signature == *delta.signature);
@@ -255,7 +255,8 @@ impl Gossip {
 
     fn publish(&mut self, now: Millis) {
         let had = self.records.get(&self.me);
-        // A node that says nothing yet takes back what it said before.
+        // If no body was set yet, publish the empty one, which retracts the record of an earlier
+        // run.
         if let Some(staged) = self.spread.staged.take() {
             self.spread.said = staged;
         }
@@ -286,8 +287,7 @@ impl Gossip {
     }
 
     fn pass_on(&mut self, first: Millis, delta: Delta, told: BTreeSet<NodeId>) {
-        // Three rounds reach fifty, and the last that nobody told are found by
-        // comparing digests.
+        // Three rounds reach about 50 nodes. Digest comparison repairs the remaining ones.
         let mut rounds = 2;
         let mut reached = FAN_OUT * FAN_OUT;
         while reached < self.active.len() {
@@ -304,16 +304,16 @@ impl Gossip {
         self.spread.round_at.get_or_insert(first);
     }
 
-    /// Tells a few members what they may not know.
+    /// Forwards pending changes to a few neighbours that may lack them.
     fn round(&mut self, now: Millis) {
         let near = self.swim.neighbours();
         if near.is_empty() {
-            // Who comes up compares digests with us.
+            // A member that comes up later gets the changes through digest comparison.
             self.spread.rumors.clear();
             return;
         }
-        // In a small cluster everyone is tried in turn, in a large one luck
-        // finds somebody who lacks the news soon.
+        // In a small cluster, try every neighbour in turn. In a large one, random picks soon find
+        // one that lacks the change.
         let tries = near.len().min(4 * FAN_OUT);
         let is_small = near.len() == tries;
         let first = self.random.below(near.len());
@@ -353,7 +353,7 @@ impl Gossip {
 }
 
 impl Spread {
-    /// What changed within the window, up to this record.
+    /// Returns a delta of the changes within the window, or the full record if that is smaller.
     fn delta(&mut self, now: Millis, me: &NodeId, record: &Record, keys: Vec<Key>) -> Delta {
         let whole = record.whole(me);
         let version = record.stamp.version;

@@ -1,9 +1,8 @@
-//! Who lives: the SWIM library, its timers and its datagrams.
+//! SWIM membership: wraps the `foca` crate with its timers and datagrams.
 //!
-//! **Invariant:** idle, it sends a probe every [`PROBE_EVERY`] and answers those of
-//! others; everything else follows a change. Lost time of this process is
-//! nobody else's fault: a late wake moves every deadline. Nobody is dead by
-//! hearsay alone: see [`doubt`]. It knows no records.
+//! Invariants: when idle, a node only sends a probe every [`PROBE_EVERY`] and answers those of
+//! others. A late wake-up postpones every deadline, so that a stall of this process is not held
+//! against its peers. A second-hand report alone never marks a member down (see [`doubt`]).
 
 use super::doubt::{self, Doubts};
 use super::identity::{Code, Identity, believable};
@@ -21,41 +20,42 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Every member probes another so often, in ms.
+/// Interval between a member's probes, in ms.
 pub(crate) const PROBE_MS: u64 = 750;
 const PROBE_EVERY: Duration = Duration::from_millis(PROBE_MS);
-/// Who has not answered by then is asked through others.
+/// Timeout of a direct probe, after which indirect probes are sent.
 const PROBE_RTT: Duration = Duration::from_millis(300);
-/// Through so many; also the fan-out of news.
+/// Number of indirect probes. Also the fan-out of membership updates.
 const INDIRECT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// A suspect has so long to object in a cluster of five, in ms, ...
+/// Suspicion timeout in a cluster of five, in ms.
 const SUSPICION_MS: f64 = 1500.0;
-/// ... and so much longer in one ten times as large, for news travel longer.
+/// Added to the suspicion timeout for each tenfold increase in size, because updates take longer to
+/// spread.
 const SUSPICION_DECADE_MS: f64 = 500.0;
-/// The dead are remembered for so long, lest old news bring them back.
+/// How long down members are remembered, so that stale updates do not revive them.
 const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 60 * 60);
-/// While there are news about members they are passed on so often, in ms.
+/// Interval between gossip rounds while membership updates are pending, in ms.
 const SPREAD_EVERY: u64 = 100;
-/// A wake that is later than this, in ms, says that the process stood still.
+/// A wake-up that is later than this means that the process was stalled, in ms.
 const LATE_MAX: u64 = 150;
-/// The version of datagrams; their first byte.
+/// The datagram format version, which is the first byte.
 const VERSION: u8 = 1;
 
-/// What a datagram says, beside what the library makes of it.
+/// A parsed SWIM datagram, for inspection before `foca` handles it.
 pub(super) struct Parcel {
     pub src: Identity,
     pub members: Vec<Member<Identity>>,
-    /// Whom its sender takes this node for; a greeting does not say.
+    /// The identity that the sender has for this node. `None` in an announcement.
     pub meant: Option<Identity>,
     /// Its sender has declared this node down.
     pub says_down: bool,
-    /// It is what a probe waits for.
+    /// The datagram acknowledges a probe.
     is_answer: bool,
-    /// Where the members are in the datagram, and their count before them.
+    /// The byte range of the member updates in the datagram, including their count.
     span: Range<usize>,
 }
 
-/// What came of it all.
+/// The output of SWIM: datagrams to send and membership notifications.
 #[derive(Default)]
 pub(super) struct Said {
     pub datagrams: Vec<(Contact, Vec<u8>)>,
@@ -65,11 +65,11 @@ pub(super) struct Said {
 pub(super) struct Swim {
     foca: Foca<Identity, Horizon, Dice, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
-    /// By due time and the order in which they were set.
+    /// Timers, ordered by deadline and then by creation.
     timers: BTreeMap<(Millis, u64), Timer<Identity>>,
     set: u64,
     spread_at: Option<Millis>,
-    /// What the configuration in use was made for.
+    /// The cluster size that the current configuration is for.
     sized_for: usize,
     doubts: Doubts,
     neighbours: Neighbours,
@@ -92,7 +92,7 @@ impl Swim {
         }
     }
 
-    /// Reads a datagram without doing anything about it.
+    /// Parses a datagram without changing any state.
     pub(super) fn read(bytes: &[u8]) -> Option<Parcel> {
         let (&version, mut rest) = bytes.split_first()?;
         if version != VERSION || bytes.len() > DATAGRAM_MAX {
@@ -136,7 +136,7 @@ impl Swim {
             let count = u16::try_from(members.len()).unwrap_or(u16::MAX);
             data.extend(count.to_be_bytes());
             for member in members.iter().take(count.into()) {
-                // It was just read from no fewer bytes.
+                // Cannot fail, because the member was just decoded from at least as many bytes.
                 let _ = PostcardCodec.encode_member(member, &mut data);
             }
             data.extend_from_slice(&bytes[parcel.span.end..]);
@@ -148,8 +148,8 @@ impl Swim {
         }
     }
 
-    /// Who has answered needs not be asked through others: the library is told
-    /// now that the time for that has come, and nobody is woken for it later.
+    /// Fires the indirect probe timer early for a member that has responded. No indirect probe is
+    /// needed then, and this saves a wake-up.
     fn stop_waiting(&mut self, now: Millis, answered: &Identity) {
         let is_it = |timer: &Timer<Identity>| match timer {
             Timer::SendIndirectProbe { probed_id, .. } => probed_id == answered,
@@ -164,9 +164,9 @@ impl Swim {
         }
     }
 
-    /// Without those of whom is said what they could never object to.
+    /// Drops updates whose incarnation is so high that the member could never refute them.
     fn believable(&self, members: &[Member<Identity>]) -> Vec<Member<Identity>> {
-        /// More than a node renews itself between two words of it.
+        /// More than the renewals that a node can make between two updates about it.
         const STEP: u64 = 256;
         let may_be = |member: &&Member<Identity>| {
             let fits = |known: u64| member.id().incarnation <= believable(known, STEP);
@@ -176,7 +176,7 @@ impl Swim {
         members.iter().filter(may_be).cloned().collect()
     }
 
-    /// What of others' words about members is to be believed for now.
+    /// Downgrades reports that a live member is down to suspicions until their timeout.
     fn weigh(&mut self, now: Millis, members: &[Member<Identity>]) -> Vec<Member<Identity>> {
         let patience = suspicion_ms(self.sized_for);
         let weighed = members.iter().map(|member| {
@@ -190,7 +190,7 @@ impl Swim {
         weighed.collect()
     }
 
-    /// Believes what nobody objected to in time.
+    /// Declares down the members that did not refute a report in time.
     fn settle_doubts(&mut self, now: Millis) {
         for doubted in self.doubts.due_by(now) {
             let known = self.known(&doubted.id().node);
@@ -200,7 +200,7 @@ impl Swim {
         }
     }
 
-    /// Marks a member as down, and tells the others.
+    /// Marks a member as down and broadcasts that.
     pub(super) fn declare_down(&mut self, now: Millis, node: &NodeId) {
         let down = self.known(node).map(doubt::as_down).into_iter();
         let told = self.foca.apply_many(down, true, &mut self.runtime);
@@ -241,14 +241,14 @@ impl Swim {
         }
     }
 
-    /// Has the library go on to the next member that is a neighbour: see [`Horizon`].
+    /// Retries the probe timer until `foca` picks a neighbour. See [`Horizon`].
     fn probe(&mut self, timer: &Timer<Identity>) -> Result<(), foca::Error> {
         self.neighbours();
-        // The rest of one round, and all of the next.
+        // Enough attempts for the rest of this round and all of the next.
         for _ in 0..=2 * self.len() {
             match self.foca.handle_timer(timer.clone(), &mut self.runtime) {
                 Err(foca::Error::Encode(_)) => {}
-                // That is about the one before, who was passed over.
+                // This error refers to the previous member, which was skipped.
                 Err(foca::Error::IncompleteProbeCycle) => return Ok(()),
                 told => return told,
             }
@@ -257,13 +257,13 @@ impl Swim {
         Ok(())
     }
 
-    /// Whom this node talks to by itself.
+    /// Returns the members that this node contacts on its own initiative.
     pub(super) fn neighbours(&mut self) -> &[Identity] {
         self.neighbours
             .of(self.foca.identity(), self.foca.iter_members())
     }
 
-    /// Says whether all members are neighbours, whatever their number.
+    /// Sets whether all members are neighbours, regardless of their number.
     pub(super) fn widen(&mut self, are_all: bool) {
         self.neighbours.widen(are_all);
     }
@@ -274,19 +274,19 @@ impl Swim {
         timer.into_iter().chain(others).min()
     }
 
-    /// Says hello; who hears it answers with whom it knows.
+    /// Sends an announcement. The recipient responds with the members that it knows.
     pub(super) fn announce(&mut self, now: Millis, to: Identity) {
         let told = self.foca.announce(to, &mut self.runtime);
         self.drain(now, told);
     }
 
-    /// Is somebody anew, and says so.
+    /// Switches to a new identity and broadcasts it.
     pub(super) fn become_identity(&mut self, now: Millis, me: Identity) {
         let told = self.foca.change_identity(me, &mut self.runtime);
         self.drain(now, told);
     }
 
-    /// Says goodbye, several times since nobody repeats it for us.
+    /// Broadcasts the leave several times, because this node will not retransmit it later.
     pub(super) fn leave(&mut self, now: Millis) {
         const GOODBYES: usize = 3;
         let told = self.foca.leave_cluster(&mut self.runtime);
@@ -299,8 +299,8 @@ impl Swim {
         self.spread_at = None;
     }
 
-    /// Takes in what a peer knows about members, without passing it on, but
-    /// for what is doubted: whoever it is about must hear of it to object.
+    /// Applies a peer's member list without rebroadcasting it. Downgraded reports are broadcast,
+    /// because the suspect must receive them to refute them.
     pub(super) fn learn(&mut self, now: Millis, members: &[Member<Identity>]) {
         let members = self.believable(members);
         let weighed = self.weigh(now, &members).into_iter().zip(&members);
@@ -318,7 +318,7 @@ impl Swim {
         self.drain(now, told);
     }
 
-    /// Takes it out of the tables as if nobody had ever named it.
+    /// Removes a member completely, without keeping it as down.
     pub(super) fn remove(&mut self, now: Millis, node: &NodeId) {
         let Some(id) = self.known(node).map(|member| member.id().clone()) else {
             return;
@@ -348,18 +348,18 @@ impl Swim {
         self.foca.iter_members().map(Member::id)
     }
 
-    /// Dead or alive, without this one.
+    /// Returns all known members, up or down, excluding this node.
     pub(super) fn everyone(&self) -> impl Iterator<Item = &Member<Identity>> {
         self.foca.iter_membership_state()
     }
 
-    /// How many [`Swim::everyone`] names.
+    /// Returns the number of members in [`Swim::everyone`].
     pub(super) fn len(&self) -> usize {
         self.foca.iter_membership_state().len()
     }
 
-    /// Collects what the library wants done. Its errors are about a peer's
-    /// bytes or about a state that it has repaired; neither needs us.
+    /// Collects the output of `foca`. Its errors are only logged: they concern a peer's invalid
+    /// data or a state that it has already repaired.
     fn drain(&mut self, now: Millis, told: Result<(), foca::Error>) {
         if let Err(error) = told {
             log::debug!("membership: {error}");
@@ -374,7 +374,7 @@ impl Swim {
                 false => None,
             };
             let (to, data) = match &near {
-                // Another's address may be longer.
+                // The new recipient's address may make the datagram too long.
                 Some((to, data)) if data.len() < DATAGRAM_MAX => (to, &data[..]),
                 _ => (&to, &data[..]),
             };
@@ -395,27 +395,27 @@ impl Swim {
         let members = self.foca.num_members() + 1;
         if members != self.sized_for {
             self.sized_for = members;
-            // Refused only if the periods changed, which are constants.
+            // Fails only if the periods changed, and those are constants.
             let _ = self.foca.set_config(config(members));
         }
     }
 }
 
-/// How long a suspect may object in a cluster of so many members.
+/// Returns the suspicion timeout for a cluster of this size, in ms.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 fn suspicion_ms(members: usize) -> u64 {
     (SUSPICION_MS + SUSPICION_DECADE_MS * decades(members)) as u64
 }
 
-/// By how many powers of ten the cluster is larger than five.
+/// Returns log10 of the cluster size relative to five, and at least 0.
 fn decades(members: usize) -> f64 {
     (members.max(5) as f64 / 5.0).log10()
 }
 
-/// For a cluster of so many members.
+/// Returns the `foca` configuration for a cluster of this size.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 fn config(members: usize) -> Config {
-    // Each news is told so often by everyone: 6 times among five, 15 among 500.
+    // Each member retransmits an update this often: 6 times with five members, 15 times with 500.
     let transmissions = 6.0 + 4.5 * decades(members);
     Config {
         probe_period: PROBE_EVERY,
@@ -426,19 +426,19 @@ fn config(members: usize) -> Config {
         remove_down_after: Some(REMEMBER_DOWN),
         max_packet_size: NonZeroUsize::new(DATAGRAM_MAX - 1).unwrap_or(NonZeroUsize::MIN),
         notify_down_members: true,
-        // Ours are on demand, so that nothing wakes an idle node.
+        // This module announces and gossips on demand, so that these timers do not wake an idle
+        // node.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: None,
     }
 }
 
-/// Whether it is down, as far as a peer says.
 pub(super) fn is_down(member: &Member<Identity>) -> bool {
     member.state() == State::Down
 }
 
-/// The library's source of chance.
+/// Adapts `Random` to the RNG trait that `foca` uses.
 struct Dice(Random);
 
 impl rand::TryRng for Dice {
