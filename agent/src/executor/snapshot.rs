@@ -1,4 +1,4 @@
-//! Containers as the API sees them: copies, taken at one moment.
+//! Point-in-time copies of containers for the API.
 
 use super::Executor;
 use super::container::{Container, Life};
@@ -14,8 +14,7 @@ use skep_control::model::{ContainerCreate, EndpointSettings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What is hidden and what is read-only unless the user said so, as inspect
-/// shows it.
+/// Fills in the default masked and read-only paths for inspect, unless the user set them.
 fn with_default_paths(mut create: ContainerCreate) -> ContainerCreate {
     let host = &mut create.host;
     if !host.privileged {
@@ -28,7 +27,7 @@ fn with_default_paths(mut create: ContainerCreate) -> ContainerCreate {
 }
 
 impl Executor {
-    /// How many containers there are by Docker's three states.
+    /// Counts the containers in each of Docker's three states: running, paused and stopped.
     pub(crate) fn states(&self) -> BTreeMap<&'static str, u64> {
         let mut states = BTreeMap::from([("running", 0), ("paused", 0), ("stopped", 0)]);
         for container in self.all() {
@@ -56,8 +55,7 @@ impl Executor {
     }
 
     async fn snapshot(&self, container: &Arc<Container>, size: bool) -> backend::Container {
-        // Only what names folders needs the layers; without an image's they
-        // are simply not shown.
+        // Load the layers only if sizes are requested. If they are unavailable, they are omitted.
         if size {
             let _ = self.know_layers(container).await;
         }
@@ -148,7 +146,7 @@ impl Executor {
         .await
     }
 
-    /// Registers a wait; what it returns resolves at the exit.
+    /// Registers a waiter. The returned future resolves when the condition `until` is met.
     pub(crate) fn wait(&self, wanted: &str, until: WaitCondition) -> Result<Waiter> {
         let container = self.find(wanted)?;
         let coming = match until {
@@ -156,7 +154,7 @@ impl Executor {
             WaitCondition::NextExit | WaitCondition::NotRunning => container.next_exit(),
         };
         if until == WaitCondition::NotRunning {
-            // After the registration, so that no exit falls between.
+            // Check the state after registering, so that no exit is missed.
             let state = container.life().state.clone();
             if !state.is_running() {
                 let exit = ContainerExit {
@@ -174,7 +172,7 @@ impl Executor {
         }))
     }
 
-    /// What the containers are made of.
+    /// Returns the image that each container uses.
     pub(crate) fn image_uses(&self) -> Vec<skep_images::Use> {
         let mut uses = Vec::new();
         for container in self.all() {
@@ -192,8 +190,8 @@ impl Executor {
     }
 }
 
-/// The networks of a container: as they are while it runs, as they were wished
-/// before.
+/// Returns a container's network state: the actual endpoints while it runs, and otherwise the
+/// requested ones.
 fn network(life: &Life) -> NetworkState {
     let sandbox = &life.sandbox;
     let mut endpoints = sandbox.endpoints.clone();
@@ -206,7 +204,7 @@ fn network(life: &Life) -> NetworkState {
             ..Default::default()
         };
         forget_addresses(&mut blank);
-        // What was wished for stays.
+        // Keep any MAC address that the user requested.
         let wishes = &life.record.create.networking.endpoints_config;
         for (name, endpoint) in &mut blank.endpoints {
             if let Some(wish) = wishes.get(name) {
@@ -238,7 +236,7 @@ fn wished(life: &Life) -> BTreeMap<String, EndpointSettings> {
         mode => mode,
     };
     if !mode.starts_with("container:") {
-        // `default` and `bridge` are one network.
+        // `default` and `bridge` are the same network.
         let default = endpoints.remove("default");
         endpoints
             .entry(mode.to_owned())

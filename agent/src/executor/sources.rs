@@ -1,8 +1,8 @@
 //! Checks the host paths of a container's mounts before each start.
 //!
-//! Invariant: no container starts on the empty mount point of a disk that is in
-//! `/etc/fstab`, or that an earlier start found mounted there. A start that is
-//! refused is retried by the restart policy, so a late disk only delays it.
+//! Invariant: no container starts on the empty mount point of a disk that is in `/etc/fstab`, or
+//! that an earlier start found mounted there. The restart policy retries a rejected start, so a
+//! disk that is mounted late only delays it.
 
 use super::record::Record;
 use super::{Executor, mounts};
@@ -13,19 +13,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// In the data directory: the mount points on which containers had sources.
+/// The file in the data directory that lists the mount points on which containers have had sources.
 const DISKS_FILE: &str = "node/disks";
-/// Mount points that are remembered.
+/// Maximum number of recorded mount points.
 const DISKS_MAX: usize = 256;
-/// File systems of the kernel and of the boot, which need not be remembered.
+/// Virtual file systems that are recreated at boot. Mount points under them are not recorded.
 const VOLATILE: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
 
 /// Serialises updates of [`DISKS_FILE`].
 static UPDATING: Mutex<()> = Mutex::new(());
 
 impl Executor {
-    /// Checks the sources, and creates those that `-v` may create. `is_new`: a user
-    /// starts the container for the first time, and so means the paths as they are.
+    /// Checks the bind sources, and creates the missing ones that `-v` may create. `is_new` is set
+    /// for a user's first start of the container, which accepts the paths in their current state.
     pub(super) fn prepare_sources(&self, record: &Record, is_new: bool) -> Result<()> {
         let binds = record.mounts.iter().filter(|mount| mount.kind == "bind");
         let binds: Vec<_> = binds
@@ -95,7 +95,8 @@ impl Executor {
     }
 }
 
-/// udisks mounts removable disks below `/run/media`.
+/// Returns whether `point` is under `VOLATILE`. `/run/media` is an exception, because udisks mounts
+/// removable disks there.
 fn is_volatile(point: &Path) -> bool {
     VOLATILE.iter().any(|top| point.starts_with(top)) && !point.starts_with("/run/media")
 }

@@ -1,6 +1,7 @@
-//! From a record to a running process. The path is short on purpose: nothing
-//! is synced here but a user's wish that a reboot must remember, and what a
-//! reboot ends is written to the run folder.
+//! Starts a container from its record.
+//!
+//! This path is kept fast. The only fsync is for a user's start that must be remembered across a
+//! reboot. State that a reboot ends is written to the run directory.
 
 use super::container::{By, Container, WaitingClient};
 use super::record::{Record, Status};
@@ -19,13 +20,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Exit code of a container that could not be started for reasons of its node.
+/// Exit code of a container that could not be started because of a problem with the node.
 const NODE_FAILURE: i32 = 128;
-/// Largest seccomp profile read, bytes: Docker's own has 12 kB.
+/// Maximum size of a seccomp profile, in bytes. Docker's default profile is 12 kB.
 const PROFILE_BYTES_MAX: u64 = 1 << 20;
 
 impl Executor {
-    /// Starts a container for a user.
+    /// Starts a container at a user's request.
     pub(crate) async fn start(&self, wanted: &str) -> Result<()> {
         let container = self.find(wanted)?;
         let _serial = container.serial.lock().await;
@@ -35,8 +36,8 @@ impl Executor {
     /// Starts a container whose `serial` lock the caller holds.
     pub(super) async fn start_locked(&self, container: &Arc<Container>, by: By) -> Result<()> {
         container.life().state.check_start()?;
-        // Before there is a place: a log server that is gone takes seconds, and
-        // one of files minutes.
+        // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
+        // file server for minutes.
         container.life().starts = true;
         let (executor, of) = (self.clone(), container.life().record.clone());
         let is_new = by == By::User && container.life().state.status == Status::Created;
@@ -51,9 +52,9 @@ impl Executor {
             logging::open(&of, executor.json_log(&of))
         })
         .await;
-        // What the run before held must be given back first; and the end of
-        // this one, which may come at once, is told after its start: else a
-        // restart that it calls for would be forgotten again.
+        // Wait until the previous run's resources are released. The lock also makes this run's
+        // exit, which may be immediate, be reported after its start. Otherwise the start would
+        // cancel the pending restart.
         let _told = container.release.lock().await;
         let _place = self.0.starts.acquire().await;
         let launched = self.launch(container, log).await;
@@ -104,7 +105,7 @@ impl Executor {
         held.extend(door.and_then(|door| door.held_for(&launch.inputs.mounts)));
         let (shim, streams) = shim::launch(launch, held).await?;
         for (client, stream) in waiting.into_iter().zip(streams) {
-            // A client that went away meanwhile drops its stream here.
+            // If the client has disconnected, its stream is dropped here.
             let _ = client.to.try_send(Ok(stdio::attached(stream)));
         }
         for warning in shim.warnings() {
@@ -130,7 +131,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Clients that attached while the start was under way.
+    /// Attaches the clients that arrived while the start was in progress.
     async fn serve_late(&self, shim: &shim::Shim, late: Vec<WaitingClient>) {
         for client in late {
             let stream = shim.attach(stdio::wanted(client.options)).await;
@@ -138,7 +139,7 @@ impl Executor {
         }
     }
 
-    /// Volumes, and the end of what a run before left.
+    /// Removes the previous run's exit record, and prepares the upper directory and the volumes.
     fn prepare_files(&self, container: &Container) -> Result<()> {
         let (mounts, layers) = {
             let life = container.life();
@@ -149,8 +150,8 @@ impl Executor {
         self.populate(&mounts, &layers)
     }
 
-    /// The generated files of `/etc`, secrets and configs, and what a restarted agent must know of
-    /// the network.
+    /// Writes the generated `/etc` files, and the network state that a restarted agent needs.
+    /// Returns the bind mounts for those files and for secrets and configs.
     fn write_run_files(
         &self,
         record: &Record,
@@ -196,9 +197,9 @@ impl Executor {
         Ok(files)
     }
 
-    /// Makes containers with one network namespace share a file of `/etc`, by a hard
-    /// link: a VPN client's `resolv.conf` must hold for those that use its network.
-    /// Returns true if the file is another container's to write.
+    /// Hard-links an `/etc` file between containers that share a network namespace. For example, a
+    /// VPN client's `resolv.conf` must apply to the containers that use its network. Returns true
+    /// if another container owns the file.
     fn share_network_file(&self, record: &Record, name: &str) -> bool {
         let own = self.run_folder(record.id.as_str()).join(name);
         let link =
@@ -206,7 +207,7 @@ impl Executor {
         if let Some(owner) = record.create.host.network_mode.strip_prefix("container:") {
             return link(owner);
         }
-        // After a restart, the owner takes its file back from a container that ran on.
+        // After a restart, the owner relinks its file from a container that kept running.
         let mode = format!("container:{}", record.id);
         let mut others = self.all().into_iter();
         let borrower = others.find(|other| {
@@ -219,8 +220,8 @@ impl Executor {
         false
     }
 
-    /// All that the shim needs. Blocks: it looks into volumes, and a profile may
-    /// be any file.
+    /// Builds the shim's launch request. Blocks, because it reads volumes and a seccomp profile
+    /// that may be any file.
     fn describe(
         &self,
         container: &Container,
@@ -276,13 +277,13 @@ impl Executor {
         }
         let source = PathBuf::from(&mount.source);
         if !mount.subpath.is_empty() {
-            // The shim would only say that something lacks.
+            // Check here, because the shim's error would not name the subpath.
             rootfs::inside(&source, Path::new(&mount.subpath))?;
         }
         Ok(source)
     }
 
-    /// What is bound where `asked` was asked for.
+    /// Returns the host path to mount for the requested bind source.
     pub(super) fn bind_source(&self, asked: &str) -> PathBuf {
         let source = PathBuf::from(self.place_of(asked));
         match &self.0.door {
@@ -291,7 +292,7 @@ impl Executor {
         }
     }
 
-    /// The same for IPC, which its owner must have meant to share.
+    /// Like `namespace_of`, for IPC. The other container's IPC mode must allow sharing.
     fn shared_ipc(&self, mode: &str) -> Result<Option<PathBuf>> {
         if let Some(id) = mode.strip_prefix("container:") {
             let donor = self.find(id)?;
@@ -306,7 +307,7 @@ impl Executor {
         self.namespace_of(mode, "ipc")
     }
 
-    /// `container:ID` → its namespace.
+    /// Returns the path of the `kind` namespace of the container that a `container:ID` mode names.
     fn namespace_of(&self, mode: &str, kind: &str) -> Result<Option<PathBuf>> {
         let Some(id) = mode.strip_prefix("container:") else {
             return Ok(None);
@@ -321,7 +322,7 @@ impl Executor {
         Ok(Some(PathBuf::from(format!("/proc/{pid}/ns/{kind}"))))
     }
 
-    /// The control group of a container, in every hierarchy.
+    /// Returns a container's cgroup path, which is the same in every hierarchy.
     pub(super) fn cgroup(&self, record: &Record) -> PathBuf {
         let parent = match record.create.host.cgroup_parent.trim_matches('/') {
             "" => self.0.settings.cgroup_parent.trim_matches('/'),
@@ -338,7 +339,7 @@ impl Executor {
                 By::Policy => life.state.restart_count += 1,
                 By::Engine => {}
             }
-            // A reboot must bring it back: that is a promise made now.
+            // Sync the state if the restart policy must restart the container after a reboot.
             let policy = life.record.create.host.restart_policy.name.as_str();
             match by == By::User && !matches!(policy, "" | "no") {
                 true => life.durability(),
@@ -357,7 +358,7 @@ impl Executor {
         self.tell_volumes(container, "mount");
         self.tell(container, "start", &[]);
         if by == By::User && container.life().record.task.is_none() {
-            // Restarts are counted anew.
+            // Reset the engine's restart count.
             let container = container.id.clone();
             self.observe(Observation::LocalForgotten { container })
                 .await;
@@ -366,7 +367,7 @@ impl Executor {
         self.observe(observation).await;
     }
 
-    /// What the engine is told of a running container.
+    /// Returns the observation that reports a running container to the engine.
     pub(super) fn running(&self, container: &Container) -> Observation {
         let life = container.life();
         let Some(task) = life.record.task.clone() else {
@@ -387,7 +388,7 @@ impl Executor {
         }
     }
 
-    /// Takes back what a failed start made.
+    /// Cleans up after a failed start.
     async fn not_started(&self, container: &Arc<Container>, failure: &Failure, by: By) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
@@ -410,9 +411,9 @@ impl Executor {
                 life.state.status = Status::Restarting;
             }
         }
-        // Whoever attached learns of the failure from the start's answer.
+        // Attached clients get the error from the response to the start request.
         container.life().waiting.clear();
-        // A shim that was killed at it may have started the program already.
+        // A shim that was killed during the start may have launched the process already.
         self.kill_orphans(container).await;
         let (executor, of) = (self.clone(), container.clone());
         crate::threads::unblock(move || {
@@ -423,8 +424,8 @@ impl Executor {
         })
         .await;
         let auto_remove = container.life().record.create.host.auto_remove;
-        // A user learns it from the answer to the start: whoever waits for the
-        // next exit would be told twice, and clients print both.
+        // A user gets the error from the start response. Notifying exit waiters as well would make
+        // clients print it twice.
         if by != By::User {
             container.tell_exit(&crate::backend::ContainerExit {
                 code: i64::from(code),
@@ -437,7 +438,7 @@ impl Executor {
     }
 }
 
-/// What a container asks of the network.
+/// Builds a container's network attachment request.
 pub(super) fn wish(record: &Record) -> Attach {
     let (config, host) = (&record.create.config, &record.create.host);
     Attach {
@@ -462,7 +463,8 @@ pub(super) fn wish(record: &Record) -> Attach {
     }
 }
 
-/// The API gives a profile's text, the command line of an agent its path.
+/// Returns the custom seccomp profile, if any. The option holds either its JSON text, as the API
+/// sends it, or a file path.
 fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
     let chosen = create.host.security_opt.iter().find_map(|option| {
         option
@@ -512,7 +514,7 @@ fn addresses(sandbox: &Sandbox) -> Vec<Address> {
     addresses
 }
 
-/// The task's host ports with the numbers that were really bound.
+/// Returns the task's host ports with the port numbers that were actually bound.
 fn bound(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
     let mut ports = record.host_ports.clone();
     for port in &mut ports {
@@ -533,7 +535,7 @@ fn bound(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortCon
 }
 
 impl Status {
-    /// The container may come back by its policy.
+    /// Returns whether the container is waiting to be restarted by its restart policy.
     pub(super) fn is_restarting(self) -> bool {
         self == Self::Restarting
     }
@@ -544,7 +546,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_than_a_profile_is_read_of_a_file_without_end() {
+    fn reading_an_endless_seccomp_profile_stops_at_the_size_limit() {
         let mut create = ContainerCreate::default();
         create.host.security_opt = vec!["seccomp=/dev/zero".into()];
         let refused = seccomp_profile(&create).expect_err("is no profile");

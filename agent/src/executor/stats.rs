@@ -1,4 +1,4 @@
-//! Counters and processes of a running container.
+//! Resource usage and process list of a running container.
 
 use super::Executor;
 use crate::backend::Stats;
@@ -8,7 +8,7 @@ use skep_control::model::TaskId;
 use skep_control::worker::Observation;
 
 impl Executor {
-    /// The process ids in a container, in the node's own namespace.
+    /// Returns the PIDs of a container's processes, in the host's PID namespace.
     pub(crate) async fn pids(&self, wanted: &str) -> Result<Vec<u32>> {
         let container = self.find(wanted)?;
         {
@@ -29,7 +29,7 @@ impl Executor {
             .collect())
     }
 
-    /// What a task has used; nothing is said of one that does not run.
+    /// Returns a task's resource usage, or `None` if it is not running.
     pub(super) async fn usage(&self, task: TaskId) -> Option<Observation> {
         let container = self.task(&task)?;
         let (group, pid) = {
@@ -43,7 +43,7 @@ impl Executor {
         Some(Observation::Used { task, usage })
     }
 
-    /// One reading; all zero when it does not run, as Docker has it.
+    /// Returns one stats sample. As in Docker, it is all zero if the container is not running.
     pub(crate) async fn stats(&self, wanted: &str) -> Result<Stats> {
         let container = self.find(wanted)?;
         let (group, pid) = {

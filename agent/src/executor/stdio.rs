@@ -1,4 +1,4 @@
-//! Streams between a client and a container: attach, logs, terminal size.
+//! Streams between a client and a container: attach, logs and terminal resize.
 
 use super::container::{Container, WAITING_CLIENTS_MAX, WaitingClient};
 use super::{Executor, logging};
@@ -19,21 +19,21 @@ use std::time::Duration;
 
 /// Log lines read ahead of a slow client.
 const LINES_AHEAD: usize = 64;
-/// Between two looks for log files that are full.
+/// Interval between scans for rotated log files to compress.
 const PACK_EVERY: Duration = Duration::from_secs(300);
-/// The same after one could not be packed: each try may write most of it, and
-/// a card that fails is worn already.
+/// The interval after a compression failure. Each attempt may write most of a file, and a failing
+/// disk is already worn.
 const PACK_AGAIN: Duration = Duration::from_secs(6 * 3600);
 
 impl Executor {
-    /// The container's stdio from now on, or from its next start on.
+    /// Attaches to the container's stdio, either now or at its next start.
     pub(crate) async fn attach(&self, wanted: &str, options: AttachOptions) -> Result<Attached> {
         let container = self.find(wanted)?;
         let tty = container.life().record.create.config.tty;
         let open_stdin = container.life().record.create.config.open_stdin;
         let options = AttachOptions {
             stdin: options.stdin && open_stdin,
-            // A terminal has one output.
+            // A terminal has a single output stream.
             stdout: options.stdout || (tty && options.stderr),
             stderr: options.stderr && !tty,
         };
@@ -58,7 +58,7 @@ impl Executor {
         Ok(stream)
     }
 
-    /// The client's streams lead nowhere until the container starts.
+    /// Returns streams that stay idle until the container starts.
     fn attach_at_start(
         &self,
         container: &Arc<Container>,
@@ -79,7 +79,7 @@ impl Executor {
             .stdin
             .then(|| -> Writer { Box::pin(LateWriter::new(input_from)) });
         let output = stream::once_future(async move {
-            // The sender is dropped when the start fails or the container goes.
+            // The sender is dropped if the start fails or the container is removed.
             match from.recv().await {
                 Ok(Ok(mut there)) => {
                     if let Some(writer) = there.input.take() {
@@ -97,7 +97,7 @@ impl Executor {
         })
     }
 
-    /// What the container wrote, and with `follow` what it goes on to write.
+    /// Streams the container's logs. With `follow`, also streams new output.
     pub(crate) async fn logs(&self, wanted: &str, query: LogQuery) -> Result<LogStream> {
         let container = self.find(wanted)?;
         let (record, runs) = {
@@ -124,12 +124,12 @@ impl Executor {
             return Ok(Box::pin(lines));
         }
         let reader = crate::threads::unblock(move || logs::read(&folder, &select)).await?;
-        // The reader blocks on the disk: it reads ahead on a thread of its own.
+        // The reader blocks on the disk, so it reads ahead on a blocking thread.
         let lines = blocking_iterator(reader).map(move |entry| Ok(line(entry)));
         Ok(Box::pin(lines))
     }
 
-    /// Where a container's log is written as JSON lines, if it is.
+    /// Returns the path of the container's Docker-format JSON log, if one is written.
     pub(super) fn json_log(&self, record: &super::record::Record) -> Option<std::path::PathBuf> {
         let kind = record.create.host.log_config.kind.as_str();
         let is_wanted = self.0.settings.json_logs && matches!(kind, "" | "json-file");
@@ -137,8 +137,8 @@ impl Executor {
         is_wanted.then(|| self.folder(id).join(format!("{id}-json.log")))
     }
 
-    /// Packs log files that are full, where that is wanted, for as long as the
-    /// agent runs. One at a time: each takes a core for a moment.
+    /// Compresses the rotated log files of containers that enable it, for the lifetime of the
+    /// agent. Files are compressed one at a time, because each briefly uses a full core.
     pub(crate) async fn pack_logs(self) {
         let mut pause = PACK_EVERY;
         loop {
@@ -210,7 +210,7 @@ fn wanted_streams(options: AttachOptions) -> shim::Attach {
     }
 }
 
-/// The shim's streams in the API's words.
+/// Converts the shim's streams to the API's types.
 pub(super) fn attached(stream: Attachment) -> Attached {
     let input = stream
         .stdin
@@ -232,7 +232,7 @@ pub(super) fn attached(stream: Attachment) -> Attached {
 
 type Write = Pin<Box<dyn Future<Output = (Stdin, Result<usize>)> + Send>>;
 
-/// A process's stdin as a writer. One write at a time is under way.
+/// An `AsyncWrite` for a process's stdin. At most one write is in flight.
 struct StdinWriter {
     idle: Option<Stdin>,
     busy: Option<Write>,
@@ -246,7 +246,7 @@ impl StdinWriter {
         }
     }
 
-    /// Waits for the write under way, and takes the stdin back.
+    /// Polls the write in flight, and takes the stdin handle back when it completes.
     fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let Some(busy) = &mut self.busy else {
             return Poll::Ready(Ok(0));
@@ -285,13 +285,13 @@ impl AsyncWrite for StdinWriter {
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let result = ready!(this.poll_idle(context));
-        // Dropped, it is closed: the process sees its end.
+        // Dropping the handle closes stdin, so the process reads EOF.
         this.idle = None;
         Poll::Ready(result.map(drop))
     }
 }
 
-/// Stdin of a process that is still to come.
+/// Stdin of a process that has not started yet.
 struct LateWriter {
     coming: Pin<Box<smol::channel::Receiver<Writer>>>,
     there: Option<Writer>,
@@ -337,7 +337,7 @@ impl AsyncWrite for LateWriter {
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match ready!(self.get_mut().poll_there(context)) {
             Ok(writer) => writer.as_mut().poll_close(context),
-            // It never started: there is nothing to close.
+            // The process never started, so there is nothing to close.
             Err(_) => Poll::Ready(Ok(())),
         }
     }
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_whole_line_has_its_line_feed() {
+    fn only_a_complete_log_line_ends_with_a_newline() {
         let entry = |partial| Entry {
             time: 1,
             stderr: true,

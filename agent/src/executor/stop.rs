@@ -1,4 +1,4 @@
-//! Ending and holding a container's process: stop, kill, restart, pause.
+//! Stops, kills, restarts and pauses containers.
 
 use super::Executor;
 use super::container::{By, Container};
@@ -13,23 +13,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between stop signal and kill when nobody says otherwise.
+/// Default time between the stop signal and SIGKILL.
 const GRACE_SECONDS: i64 = 10;
-/// How long a kill may take to end a process: one stuck in the kernel (a dead
-/// NFS server) is given up on, and told.
+/// Timeout for a process to exit after SIGKILL. A process that is stuck in the kernel, for example
+/// on a dead NFS server, is then reported as an error.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How to stop a container.
+/// Options for stopping a container.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stopping<'a> {
-    /// Empty: the container's own.
+    /// If empty, the container's stop signal is used.
     pub(super) signal: &'a str,
-    /// `None`: the container's own. Negative: wait for ever.
+    /// `None` uses the container's stop timeout. A negative value waits forever.
     pub(super) grace_ms: Option<i64>,
 }
 
 impl Executor {
-    /// Stops a container for a user; returns when its process is gone.
+    /// Stops a container at a user's request. Returns when its process has exited.
     pub(crate) async fn stop(
         &self,
         wanted: &str,
@@ -52,7 +52,7 @@ impl Executor {
         Ok(())
     }
 
-    /// A stop between two runs: the next one does not come.
+    /// Stops a container that is waiting to restart, by cancelling the restart.
     async fn give_up_restart(&self, container: &Arc<Container>) -> Result<()> {
         container.life().state.status = Status::Exited;
         self.by_user(container).await;
@@ -64,8 +64,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Remembers that a user ended it: its policy is to let it be. A card that does
-    /// not take that keeps nobody from it: what is to end may be what fills it.
+    /// Records that a user stopped the container, so that its restart policy does not apply. A
+    /// write error does not prevent the stop, because this container may be what fills the disk.
     async fn by_user(&self, container: &Arc<Container>) {
         let durability = {
             let mut life = container.life();
@@ -87,7 +87,8 @@ impl Executor {
         .await;
     }
 
-    /// Signal, grace, kill. The caller holds `serial`.
+    /// Sends the stop signal, waits for the grace period, then kills. The caller must hold
+    /// `serial`.
     pub(super) async fn stop_locked(
         &self,
         container: &Arc<Container>,
@@ -105,14 +106,14 @@ impl Executor {
         };
         let own_ms = own_grace.unwrap_or(GRACE_SECONDS).saturating_mul(1000);
         let grace_ms = stopping.grace_ms.unwrap_or(own_ms);
-        // Before the signal: the exit may come at once.
+        // Register before signalling, because the exit may be immediate.
         let exit = container.next_exit();
         if !container.life().state.is_running() {
             return Ok(());
         }
         match self.signal(container, signal).await {
             Ok(()) => {}
-            // It ended meanwhile.
+            // The process has already exited.
             Err(error) if error.kind == Kind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -129,7 +130,7 @@ impl Executor {
         self.kill_locked(container).await
     }
 
-    /// Kills and waits for the end. The caller holds `serial`.
+    /// Sends SIGKILL and waits for the exit. The caller must hold `serial`.
     pub(super) async fn kill_locked(&self, container: &Arc<Container>) -> Result<()> {
         let exit = container.next_exit();
         if !container.life().state.is_running() {
@@ -149,7 +150,7 @@ impl Executor {
         }
     }
 
-    /// Sends a signal, and lets a paused container take it.
+    /// Sends a signal. A paused container is unpaused so that it can receive it.
     async fn signal(&self, container: &Arc<Container>, signal: i32) -> Result<()> {
         let (shim, paused) = {
             let life = container.life();
@@ -164,8 +165,7 @@ impl Executor {
         Ok(())
     }
 
-    /// `docker kill`: no lock, so that it reaches a container that is being
-    /// stopped.
+    /// Handles `docker kill`. Takes no lock, so that it works on a container that is being stopped.
     pub(crate) async fn kill(&self, wanted: &str, signal: &str) -> Result<()> {
         let container = self.find(wanted)?;
         let number = match signal {
@@ -185,12 +185,12 @@ impl Executor {
             Err(error) if error.kind != Kind::NotFound => return Err(error),
             _ => {}
         }
-        // Docker returns when it is gone, or soon after.
+        // Like Docker, wait for the exit, but only for a limited time.
         let _ = within(KILL_TIMEOUT, exit.recv()).await;
         Ok(())
     }
 
-    /// Stops, if it runs, and starts again.
+    /// Stops the container if it is running, and starts it again.
     pub(crate) async fn restart(
         &self,
         wanted: &str,
@@ -199,7 +199,7 @@ impl Executor {
     ) -> Result<()> {
         let container = self.find(wanted)?;
         let _serial = container.serial.lock().await;
-        // A bad signal must not find out after the stop.
+        // Validate the signal before anything is stopped.
         if !signal.is_empty() {
             signal::parse(signal)?;
         }
@@ -224,13 +224,14 @@ impl Executor {
         self.pause_as(&container, false).await
     }
 
-    /// Pauses a container until [`Self::go_on`]. Should this agent end before, the
-    /// next one lets it go on.
+    /// Pauses a container temporarily, until [`Self::go_on`]. If this agent exits first, the next
+    /// one resumes the container.
     pub(super) async fn hold(&self, container: &Arc<Container>) -> Result<()> {
         self.pause_as(container, true).await
     }
 
-    /// Ends a hold, but not the pause of a person who ended it before.
+    /// Ends a temporary pause. Does nothing if a user has unpaused the container since, even if
+    /// they paused it again.
     pub(super) async fn go_on(&self, container: &Arc<Container>) -> Result<()> {
         let _serial = container.serial.lock().await;
         match self.held_mark(container).exists() {
@@ -239,7 +240,8 @@ impl Executor {
         }
     }
 
-    /// Is there while a container is held. It goes with the run.
+    /// Returns the path of the marker file that exists during a temporary pause. It is deleted with
+    /// the run directory.
     pub(super) fn held_mark(&self, container: &Container) -> PathBuf {
         self.run_folder(container.id.as_str()).join("held")
     }
@@ -250,17 +252,17 @@ impl Executor {
         let group = self.cgroup(&container.life().record);
         let mark = self.held_mark(container);
         let paused = crate::threads::unblock(move || {
-            // First: the agent may be killed as soon as the processes stand still.
+            // Write the marker first: the agent could be killed right after the freeze.
             if is_held {
                 disk::write(&mark, b"", Durability::Cached)?;
             }
             cgroup::freeze(&group, true)
         });
         if let Err(error) = paused.await {
-            // What waits for a slow card would stand still when that has answered.
+            // Undo the freeze, or processes blocked on a slow disk would freeze once it responds.
             let _ = self.thaw(container).await;
             let mut life = container.life();
-            // Unless it ended meanwhile.
+            // Do not mark it as running if it has exited in the meantime.
             life.state.check_kill(container.id.as_str())?;
             life.state.status = Status::Running;
             return Err(error);
@@ -285,7 +287,7 @@ impl Executor {
             .clone()
             .unpause(container.id.as_str())?;
         self.thaw(container).await?;
-        // It may have been killed and ended meanwhile: then nothing is left to do.
+        // If the container was killed and has exited in the meantime, there is nothing to save.
         if container
             .life()
             .state
@@ -304,13 +306,13 @@ impl Executor {
         crate::threads::unblock(move || thaw(&group, &mark)).await
     }
 
-    /// Stops all containers, as the agent's `--drain-on-exit` wants it. No user
-    /// stopped them: their policies bring them back with the next agent, which
-    /// finds tasks marked as cut off.
+    /// Stops all containers, for `--drain-on-exit` or a host shutdown. This does not count as a
+    /// user's stop, so restart policies apply when the next agent starts. Tasks are marked as
+    /// `cut_off`.
     pub(crate) async fn stop_all(&self) {
         let mut running = self.all();
         running.retain(|container| container.life().state.is_running());
-        // All of them first: the end of one may well be that of another.
+        // Mark all of them first, because stopping one container may make another exit.
         let marks: Vec<_> = running
             .iter()
             .cloned()
@@ -339,15 +341,15 @@ impl Executor {
     }
 }
 
-/// Lets a container's processes go on, and forgets that they were held.
+/// Thaws a container's cgroup and removes its temporary pause marker.
 pub(super) fn thaw(group: &Path, mark: &Path) -> Result<()> {
     cgroup::freeze(group, false)?;
     let _ = std::fs::remove_file(mark);
     Ok(())
 }
 
-/// Marks a task's run as one that does not end by itself: one that exits with 0
-/// when it is told to end would pass for work that is done.
+/// Marks a task's run as interrupted by the agent. Otherwise a task that exits with 0 on its stop
+/// signal would count as completed.
 fn cut_off(container: &Container) {
     {
         let mut life = container.life();
@@ -361,7 +363,7 @@ fn cut_off(container: &Container) {
     }
 }
 
-/// The future's value, or `None` when the time is over first.
+/// Runs `future` with a timeout. Returns `None` if the timeout expires first.
 pub(super) async fn within<T>(time: Duration, future: impl Future<Output = T>) -> Option<T> {
     let value = async { Some(future.await) };
     let late = async {

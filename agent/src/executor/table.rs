@@ -1,4 +1,4 @@
-//! Which containers this node has, by id, name and task.
+//! The in-memory index of this node's containers, by ID, name and task.
 
 use super::container::Container;
 use super::names;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(super) struct Table {
     containers: BTreeMap<String, Arc<Container>>,
-    /// Name → id; a name is taken from before its container is made.
+    /// Container IDs by name. A name is reserved before its container is created.
     names: BTreeMap<String, String>,
     tasks: BTreeMap<TaskId, String>,
 }
@@ -39,8 +39,8 @@ impl Table {
         }
     }
 
-    /// By what a task is called beside its container's name: its id, a prefix
-    /// of one that only it has, or its slot (`web.2`: the newest of it).
+    /// Finds a task's container by task ID, unique task ID prefix, or slot. A slot such as `web.2`
+    /// matches its newest task.
     fn find_task(&self, wanted: &str) -> Option<Arc<Container>> {
         let from = TaskId(wanted.to_owned());
         let mut starting = self
@@ -60,7 +60,7 @@ impl Table {
             let container = self.containers.get(id)?;
             let life = container.life();
             let task = life.record.task.as_ref()?;
-            // `web.2` is no slot of a service called `web.2.x`.
+            // `web.2` must not match a service named `web.2.x`.
             let is_its = name.strip_prefix(&slot) == Some(task.as_str());
             is_its.then(|| (life.record.created, container.clone()))
         });
@@ -72,12 +72,12 @@ impl Table {
         self.containers.values().cloned().collect()
     }
 
-    /// The container of a task's attempt.
+    /// Returns the container of a task.
     pub(super) fn of_task(&self, task: &TaskId) -> Option<Arc<Container>> {
         self.containers.get(self.tasks.get(task)?).cloned()
     }
 
-    /// Takes a name for a container to come; an empty one is invented.
+    /// Reserves a name for the container `id`. If `name` is empty, one is generated.
     pub(super) fn reserve(
         &mut self,
         name: &str,
@@ -95,7 +95,7 @@ impl Table {
         Ok(name)
     }
 
-    /// Gives a name back, if it is this container's.
+    /// Releases a name if it belongs to the container `id`.
     pub(super) fn release(&mut self, name: &str, id: &str) {
         if self.names.get(name).is_some_and(|owner| owner == id) {
             self.names.remove(name);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn id_then_name_then_unique_prefix() {
+    fn finds_by_id_then_name_then_unique_prefix() {
         let table = with(&[("aa11", "web"), ("aa22", "bb33"), ("bb33", "aa11x")]);
         let id = |wanted: &str| table.find(wanted).map(|found| found.id.0.clone());
         assert_eq!(id("aa11").expect("by id"), "aa11");

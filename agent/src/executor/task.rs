@@ -1,5 +1,5 @@
-//! The engine's steps: done in order for each task, side by side for
-//! different ones, and answered by observations.
+//! Executes the engine's steps and reports the results as observations. Steps run in order for each
+//! task, and concurrently for different tasks.
 
 use super::Executor;
 use super::container::{By, Container};
@@ -18,22 +18,21 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// Steps that wait, by what they are about; a task is there while somebody
-/// works through its steps. The engine has at most a handful for one task.
+/// Queued steps, keyed by task or container ID. A key exists while its steps are being processed.
+/// The engine queues only a few steps per task.
 #[derive(Default)]
 pub(super) struct Queues(BTreeMap<String, VecDeque<Step>>);
 
-/// Under which steps about secrets and configs wait: no task's id.
+/// The queue key for steps on secrets and configs. It is never a task ID.
 const FILES: &str = "files";
 
-/// The first pause before a container that could not be removed is tried again.
-/// Doubled each time.
+/// Initial delay before retrying a failed container removal. It doubles on each attempt.
 const REMOVE_AGAIN_MIN: Duration = Duration::from_secs(1);
-/// The longest: what is stuck in the kernel costs little for as long as it is.
+/// Maximum retry delay, which keeps retries cheap while a process is stuck in the kernel.
 const REMOVE_AGAIN_MAX: Duration = Duration::from_secs(300);
 
 impl Executor {
-    /// Does a step in the background, after those before it for the same task.
+    /// Runs a step in the background, after earlier steps for the same task.
     pub(crate) fn perform(&self, step: Step) {
         let key = match &step {
             Step::Prepare(run) => run.task.0.clone(),
@@ -86,7 +85,7 @@ impl Executor {
         }
     }
 
-    /// Something else is wanted of the task than what is being done.
+    /// Returns whether another step is queued for the task, which supersedes the current one.
     pub(super) fn is_overtaken(&self, task: &TaskId) -> bool {
         let queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let waiting = queues.0.get(task.as_str());
@@ -137,7 +136,7 @@ impl Executor {
         };
         let _serial = container.serial.lock().await;
         match self.start_locked(&container, By::Engine).await {
-            // Told by the start itself.
+            // The start has already sent its observation.
             Ok(()) => None,
             Err(error) if error.kind == Kind::NotModified => Some(self.running(&container)),
             Err(error) => {
@@ -167,7 +166,7 @@ impl Executor {
         match self.stop_locked(&container, stopping).await {
             Ok(()) => {
                 self.tell(&container, "stop", &[]);
-                // Told by the exit itself.
+                // The exit handler sends the observation.
                 None
             }
             Err(error) => {
@@ -177,7 +176,8 @@ impl Executor {
         }
     }
 
-    /// Tries until it is gone: the engine asks once.
+    /// Removes a task's container. Retries until it succeeds, because the engine sends this step
+    /// only once.
     async fn remove_task(&self, task: TaskId) -> Observation {
         let mut pause = REMOVE_AGAIN_MIN;
         while let Some(container) = self.task(&task) {
@@ -225,7 +225,7 @@ fn not_there(task: TaskId) -> Observation {
     }
 }
 
-/// What the templates of a task's spec may name.
+/// Returns the values that templates in a task's spec can use.
 fn subject(run: &TaskRun) -> Subject {
     let kernel = rustix::system::uname();
     Subject {
@@ -244,7 +244,7 @@ fn subject(run: &TaskRun) -> Subject {
     }
 }
 
-/// A task's run as a creation.
+/// Converts a task to a container creation request.
 fn order(run: TaskRun, files: Vec<Filled>) -> Order {
     let host_ports: Vec<PortConfig> = run
         .ports

@@ -1,5 +1,5 @@
-//! An image that no node has comes from its registry to one of those that want it;
-//! the others wait, and take it from there.
+//! Coordinates registry pulls. If no node has an image, one of the nodes that need it pulls it. The
+//! others wait and then download it from that node.
 
 use super::Executor;
 use super::ask::Ask;
@@ -17,13 +17,13 @@ use smol::lock::{Semaphore, SemaphoreGuard};
 use std::time::Duration;
 
 const SAY_EVERY: Duration = Duration::from_millis(SAY_EVERY_MS);
-/// Questions without an answer, one after the other, until who waits does so no more:
-/// another leader is there much sooner.
+/// Number of consecutive unanswered queries after which a waiting node pulls the image itself.
+/// Electing a new leader takes much less time.
 const UNHEARD_MAX: u32 = 5;
 
 impl Executor {
-    /// Has a task's image come from its registry, to this node or first to another.
-    /// It has a `place` among the pulls of this node.
+    /// Obtains a task's image, by pulling it here or from the node that the leader chose to pull
+    /// it. `place` is a permit from this node's pull semaphore.
     pub(super) async fn pull_in_turn(
         &self,
         task: &TaskId,
@@ -32,7 +32,7 @@ impl Executor {
         labels: &Labels,
         place: SemaphoreGuard<'_>,
     ) -> Result<()> {
-        // Another service may have no login for it, another platform other layers.
+        // Key on service and platform too: credentials differ by service, and layers by platform.
         let service = labels.get(SERVICE_ID_LABEL).map_or("", String::as_str);
         let image = format!("{name} {service} {}", Platform::host());
         let Some(_place) = self.take_after(task, name, &image, place).await? else {
@@ -53,8 +53,8 @@ impl Executor {
         pulled
     }
 
-    /// Waits while another node pulls an image, and takes it from there. If this node
-    /// is to pull it, gives the place for that.
+    /// Waits while another node pulls the image, then downloads it from that node. Returns a pull
+    /// permit if this node must pull the image itself.
     async fn take_after<'a>(
         &'a self,
         task: &TaskId,
@@ -90,7 +90,7 @@ impl Executor {
         }
     }
 
-    /// Says again and again that this node still pulls.
+    /// Periodically reports to the leader that this node is still pulling. Never resolves.
     async fn keep_turn(&self, image: &str) -> Result<()> {
         loop {
             Timer::after(SAY_EVERY).await;
@@ -98,8 +98,8 @@ impl Executor {
         }
     }
 
-    /// Says how this node stands with an image; gives what it is to do, if anybody
-    /// says so.
+    /// Reports this node's pull status for an image. Returns the leader's decision, if there is
+    /// one.
     async fn turn(&self, image: &str, said: Said) -> Option<Turn> {
         let (answer, told) = bounded(1);
         let ask = Ask::Turn {
@@ -112,8 +112,8 @@ impl Executor {
     }
 }
 
-/// What to do when it is not to wait any more. Until then others have its place: they
-/// may be the ones to pull theirs.
+/// Polls the leader until the decision is no longer `Turn::Wait`. Releases the permit between
+/// polls, because other tasks may have been chosen to pull their images.
 async fn await_turn<'a, F: Future<Output = Option<Turn>>>(
     places: &'a Semaphore,
     mut place: SemaphoreGuard<'a>,
@@ -144,7 +144,7 @@ mod tests {
     use std::sync::Mutex;
 
     #[test]
-    fn who_waits_for_another_node_leaves_its_place_to_others() {
+    fn waiting_for_another_node_releases_the_pull_permit() {
         let places = Semaphore::new(1);
         let place = places.try_acquire().expect("it is free");
         let waiting = async {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_does_so_until_another_leader_is_there() {
+    fn waiting_survives_a_leader_change_but_ends_without_a_leader() {
         let after = |answers: &[Option<Turn>]| {
             let places = Semaphore::new(1);
             let place = places.try_acquire().expect("it is free");

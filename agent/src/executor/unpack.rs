@@ -1,6 +1,7 @@
-//! A client's tar stream into a folder of a container: the way in of `cp`.
-//! Hostile input: no name leads out of the container's root, and what is there
-//! already is replaced, never written through.
+//! Extracts a client's tar stream into a container's directory, for `cp`.
+//!
+//! The input is untrusted. No entry name can escape the container's root, and existing files are
+//! replaced instead of being written through.
 
 use super::rootfs::Root;
 use crate::backend::ArchivePut;
@@ -11,7 +12,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
-/// Where a path of a container leads: below one of its mounts, or its root.
+/// A container path, resolved to a path inside one of its mounts or its root file system.
 pub(super) struct Place {
     pub(super) root: Root,
     pub(super) path: PathBuf,
@@ -22,16 +23,16 @@ pub(super) fn is_dir(stat: &Stat) -> bool {
     rustix::fs::FileType::from_raw_mode(stat.st_mode).is_dir()
 }
 
-/// Entries of one archive: more is a bomb.
+/// Maximum number of entries in one archive, as a guard against tar bombs.
 const ENTRIES_MAX: usize = 1_000_000;
 
-/// Unpacks all of `from` into the place.
+/// Extracts the archive `from` into `place`.
 pub(super) fn into(place: &Place, options: ArchivePut, from: impl Read) -> Result<()> {
     let mut archive = tar::Archive::new(from);
     let entries = archive
         .entries()
         .map_err(|e| Error::invalid(format!("archive: {e}")))?;
-    // Times last, since entries made in a folder change its own.
+    // Set directory times last, because creating entries in a directory changes its mtime.
     let mut folders: Vec<(PathBuf, u64)> = Vec::new();
     for (count, entry) in entries.enumerate() {
         if count >= ENTRIES_MAX {
@@ -78,7 +79,7 @@ fn told(name: &Path, error: &io::Error) -> Error {
     }
 }
 
-/// The entry's place; `..` in its name stays below the folder.
+/// Returns an entry's destination path. `..` in its name cannot escape `folder`.
 fn target(folder: &Path, name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
     for part in name.components() {
@@ -103,7 +104,7 @@ fn unpack<R: Read>(
     let header = entry.header().clone();
     let kind = header.entry_type();
     let Some(name) = path.file_name().filter(|_| path != folder) else {
-        // The folder itself: it is there, and stays as it is.
+        // The entry is the destination directory itself, which is left unchanged.
         return Ok(());
     };
     let parent = parent_of(root, path)?;
@@ -128,7 +129,7 @@ fn unpack<R: Read>(
             let source = target(folder, &link);
             let from = parent_of(root, &source)?;
             let source = source.file_name().ok_or(io::ErrorKind::InvalidData)?;
-            // Not followed: a link to a link is a link.
+            // Do not follow the source: a hard link to a symlink is a symlink.
             return Ok(rustix::fs::linkat(
                 &from,
                 source,
@@ -147,7 +148,7 @@ fn unpack<R: Read>(
             };
             rustix::fs::mknodat(&parent, name, kind, mode, device)?;
         }
-        // Notes of other programs.
+        // Skip other entry types, which hold other programs' metadata.
         _ => return Ok(()),
     }
     let owner = |id: io::Result<u64>| u32::try_from(id.unwrap_or(0)).unwrap_or(0);
@@ -169,9 +170,8 @@ fn unpack<R: Read>(
     )?)
 }
 
-/// Of what has the name now, never of what a link leads to: a container that
-/// runs may have put one there meanwhile, and it would be followed here, to a
-/// file of the node.
+/// Changes an entry's mode without following symlinks. A running container could have replaced the
+/// entry with a symlink, which the agent would resolve to a host file.
 fn set_mode(parent: &OwnedFd, name: &OsStr, mode: Mode) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let entry = rustix::fs::openat(parent, name, flags, Mode::empty())?;
@@ -198,7 +198,7 @@ fn times(seconds: u64) -> Timestamps {
     }
 }
 
-/// The folder that an entry is in, made if it is missing.
+/// Opens an entry's parent directory, creating it if needed.
 fn parent_of(root: &Root, path: &Path) -> io::Result<OwnedFd> {
     let parent = path.parent().unwrap_or(Path::new("/"));
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
@@ -221,7 +221,7 @@ fn parent_of(root: &Root, path: &Path) -> io::Result<OwnedFd> {
     Ok(root.open(parent, flags)?)
 }
 
-/// Removes what is in an entry's way; a folder stays for a folder.
+/// Removes whatever exists under an entry's name, unless both are directories.
 fn make_way(parent: &OwnedFd, name: &OsStr, for_dir: bool, options: ArchivePut) -> io::Result<()> {
     let stat = match rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => stat,
@@ -237,7 +237,7 @@ fn make_way(parent: &OwnedFd, name: &OsStr, for_dir: bool, options: ArchivePut) 
                 false => "cannot overwrite non-directory with directory",
             },
         )),
-        // Only an empty one is replaced: nobody meant to erase a tree.
+        // Replace only an empty directory, so that a whole tree is never deleted by accident.
         (true, false) => Ok(rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?),
         (false, _) => Ok(rustix::fs::unlinkat(parent, name, AtFlags::empty())?),
     }
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_that_came_in_between_changes_no_other_file() {
+    fn set_mode_does_not_follow_a_symlink() {
         use std::os::unix::fs::{PermissionsExt, symlink};
         let base = std::env::temp_dir().join(format!("skep-unpack-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&base);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_below_the_folder() {
+    fn entry_names_cannot_escape_the_destination() {
         let folder = Path::new("/data");
         for (name, expected) in [
             ("a/b", "/data/a/b"),

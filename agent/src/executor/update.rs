@@ -1,4 +1,4 @@
-//! Changes of a container that keeps its process: name, limits, policy.
+//! Changes a container's name, resource limits or restart policy without restarting it.
 
 use super::Executor;
 use super::container::Container;
@@ -77,7 +77,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Replaces the record, on disk first.
+    /// Replaces the container's record, first on disk and then in memory.
     pub(super) async fn keep(&self, container: &Arc<Container>, record: Record) -> Result<()> {
         let (executor, of) = (self.clone(), container.clone());
         crate::threads::unblock(move || {
@@ -90,7 +90,7 @@ impl Executor {
     }
 }
 
-/// What of an update does not go with the limits that stay, in Docker's words.
+/// Returns Docker's error text if `update` conflicts with the limits that it leaves unchanged.
 fn conflict(host: &HostConfig, update: &HostConfig) -> Option<String> {
     let rivals = [
         (update.nano_cpus, host.cpu_period, "Nano CPUs", "CPU Period"),
@@ -109,7 +109,8 @@ fn conflict(host: &HostConfig, update: &HostConfig) -> Option<String> {
     })
 }
 
-/// An update with the limits of `host` that the kernel takes together with its own.
+/// Completes `update` with the limits from `host` that the kernel sets in pairs: memory and swap,
+/// and CPU quota and period.
 fn with_partners(mut update: HostConfig, host: &HostConfig) -> HostConfig {
     if update.memory != 0 || update.memory_swap != 0 {
         (update.memory, update.memory_swap) = (host.memory, host.memory_swap);
@@ -120,7 +121,7 @@ fn with_partners(mut update: HostConfig, host: &HostConfig) -> HostConfig {
     update
 }
 
-/// Takes over what is set; zero and empty leave things as they are.
+/// Copies the limits that `update` sets into `host`. Zero and empty values mean unchanged.
 fn apply(host: &mut HostConfig, update: &HostConfig) {
     macro_rules! numbers {
         ($($field:ident)*) => {$(
