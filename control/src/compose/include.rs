@@ -1,9 +1,8 @@
-//! Files that stack files include, and those whose services theirs extend.
+//! Loads the files that stack files reference with `include` and `extends`.
 //!
-//! Each comes before the one that names it, and its paths start from its own
-//! folder. What is included may have variables of its own, and is a part of the
-//! stack, over which the file that includes it is laid; of the others only what
-//! is extended is taken.
+//! A referenced file is ordered before the file that names it, and its paths are relative to its
+//! own directory. An included file may have its own variables and becomes part of the stack; the
+//! including file is merged over it. From an `extends` file, only the extended services are used.
 
 use super::node::{Entry, Node, Value};
 use super::part::{Dropped, unknown};
@@ -12,17 +11,17 @@ use super::select::Base;
 use super::{File, PROFILES, Surroundings, dotenv, interpolate, read, settle};
 use std::collections::BTreeMap;
 
-/// Most files that a stack is made of: the largest in public use have ten.
+/// Maximum number of files in a stack. The largest public stacks have ten.
 const FILES_MAX: usize = 100;
 
 /// Reads a file by its absolute path.
 pub type Fetch<'a> = dyn FnMut(&str) -> Result<String, String> + 'a;
 
-/// The files, and all that they include and extend, in the order in which
-/// [`super::read`] takes them.
+/// Returns `files` and everything they include or extend, in the order that [`super::read`]
+/// expects.
 ///
 /// # Errors
-/// Which file cannot be read or includes itself, and where that is asked for.
+/// A file is unreadable or includes itself. The error gives the position of the reference.
 pub fn with_included(
     files: Vec<File>,
     surroundings: &Surroundings,
@@ -35,7 +34,8 @@ pub fn with_included(
     Ok(all)
 }
 
-/// `above` are the files through which this one is included.
+/// Appends the files that `file` references, then `file` itself. `above` is the chain of including
+/// files.
 fn add(
     file: File,
     surroundings: &Surroundings,
@@ -90,9 +90,8 @@ fn add(
     Ok(())
 }
 
-/// What an included file's variables are where nobody else sets them: those of
-/// the files that `env_file` names, or of the `.env` in the folder from which its
-/// paths start. `name` and `own` are of the file that includes it.
+/// Returns an included file's default variables: those in its `env_file` files or, without any, in
+/// the `.env` of its project directory. `name` and `own` belong to the including file.
 fn variables(
     name: &str,
     included: &Named,
@@ -111,7 +110,7 @@ fn variables(
     }
     if included.env_files.is_empty() {
         let path = settle::absolute(folder, ".env");
-        // Nobody asked for it, and most folders have none.
+        // The default `.env` is optional.
         texts.extend(fetch(&path).ok().map(|text| (path, text)));
     }
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
@@ -123,12 +122,12 @@ fn variables(
         let pairs = dotenv::parse(&text, &known).and_then(dotenv::DotEnv::complete);
         variables.extend(pairs.map_err(|problem| problem.of_file(&path))?.variables);
     }
-    // Which profiles are active is said for the whole stack.
+    // Active profiles are set for the whole stack, not per file.
     variables.remove(PROFILES);
     Ok(variables)
 }
 
-/// How a file is named by another, and what it does by that.
+/// Returns the key and the verb that error messages use for this kind of reference.
 fn word(is_base: bool) -> (&'static str, &'static str) {
     match is_base {
         true => ("extends", "extends"),
@@ -136,20 +135,20 @@ fn word(is_base: bool) -> (&'static str, &'static str) {
     }
 }
 
-/// A file that another one names.
+/// A reference to another file.
 struct Named {
     place: Place,
     path: String,
-    /// Its paths start from there.
+    /// The directory that its paths are relative to.
     from: String,
-    /// Files of variables for it alone, and where they are named.
+    /// Its own env files, each with the position where it is named.
     env_files: Vec<(Place, String)>,
-    /// It begins an application, to which those behind it belong.
+    /// It is the first file of an application, which the following files belong to.
     is_first: bool,
     is_base: bool,
 }
 
-/// The other files that a file names.
+/// Returns the files that `file` includes or extends.
 fn named(file: &File, surroundings: &Surroundings) -> Result<Vec<Named>, Problem> {
     let mut all = Vec::new();
     let says = |word: &str| file.text.contains(word);
@@ -168,7 +167,7 @@ fn named(file: &File, surroundings: &Surroundings) -> Result<Vec<Named>, Problem
     for Entry { key, mut node, .. } in top {
         match key.as_str() {
             "services" => all.extend(extended(node, &fill)),
-            // Nobody is given what a base includes.
+            // Ignore the includes of a file that is only extended.
             "include" if !file.is_base => {
                 let found = fill(&mut node).and_then(|()| included(&node));
                 let located = |problem: Problem| problem.within("include").of_file(&file.name);
@@ -180,8 +179,8 @@ fn named(file: &File, surroundings: &Surroundings) -> Result<Vec<Named>, Problem
     Ok(all)
 }
 
-/// Files of which services take something over. What is wrong with how that is
-/// said is told when the services are read.
+/// Returns the files named under `extends`. Syntax errors are reported later, when the services are
+/// parsed.
 fn extended(services: Node, fill: &dyn Fn(&mut Node) -> Result<(), Problem>) -> Vec<Named> {
     let entries = |node: Node| match node.value {
         Value::Map(entries) => entries,
@@ -205,8 +204,9 @@ fn extended(services: Node, fill: &dyn Fn(&mut Node) -> Result<(), Problem>) -> 
     named.collect()
 }
 
-/// Paths, or mappings with one or several: they are one application, whose paths
-/// start from the first one's folder unless another is named.
+/// Parses `include`: a list of paths, or of mappings with one or more paths. The paths of one
+/// mapping form one application. Its directory is `project_directory`, or else that of its first
+/// file.
 fn included(stated: &Node) -> Result<Vec<Named>, Problem> {
     const WORDS: &[&str] = &["path", "project_directory", "env_file"];
     stated.merges()?;
@@ -241,7 +241,7 @@ fn included(stated: &Node) -> Result<Vec<Named>, Problem> {
     Ok(all)
 }
 
-/// One text or several, and where they stand.
+/// Reads a string or a list of strings, with their positions.
 fn texts(node: &Node) -> Result<Vec<(Place, String)>, Problem> {
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
@@ -251,7 +251,7 @@ fn texts(node: &Node) -> Result<Vec<(Place, String)>, Problem> {
     items.iter().map(text).collect()
 }
 
-/// The folder of a file.
+/// Returns a file's directory.
 fn parent(path: &str) -> &str {
     match path.rsplit_once('/') {
         Some(("", _)) => "/",

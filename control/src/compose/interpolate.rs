@@ -1,8 +1,8 @@
-//! Variables in a stack file's values: `$NAME`, `${NAME}`, and with `:-`, `-`,
-//! `:?`, `?`, `:+` and `+` what stands in for them.
+//! Substitutes variables in a stack file's values: `$NAME`, `${NAME}`, and the operators `:-`, `-`,
+//! `:?`, `?`, `:+` and `+`.
 //!
-//! Keys are left alone, and `$$` is one dollar sign. Stack files follow the grammar
-//! of `docker stack`, and env files that of Compose.
+//! Keys are not substituted, and `$$` is a literal dollar sign. Stack files follow the grammar of
+//! `docker stack`, and env files that of Compose.
 
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::node::{Node, Value};
@@ -14,7 +14,7 @@ const NESTED_MAX: usize = 16;
 /// other can double in size with every line.
 const VALUE_BYTES_MAX: usize = 4 << 20;
 
-/// The value of a variable, if it is set.
+/// Returns the value of a variable, if it is set.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum Grammar {
     Compose,
 }
 
-/// Substitutes the variables in every text of `node`.
+/// Substitutes the variables in every string value under `node`.
 pub(super) fn interpolate(
     node: &mut Node,
     lookup: Lookup<'_>,
@@ -68,7 +68,7 @@ pub(super) fn interpolate(
 #[derive(Debug, Default)]
 pub(super) struct Filled {
     pub(super) text: String,
-    /// Variables that were replaced by nothing, because they are not set.
+    /// Unset variables that were replaced by an empty string.
     unset: Vec<String>,
 }
 
@@ -107,7 +107,7 @@ struct Substitution<'a> {
 }
 
 impl Substitution<'_> {
-    /// Appends `text`, which stands inside `depth` defaults.
+    /// Expands and appends `text`, which is nested in `depth` defaults.
     fn expand(&mut self, text: &str, depth: usize) -> Result<(), String> {
         if depth > NESTED_MAX {
             return Err(self.invalid());
@@ -209,7 +209,7 @@ impl Substitution<'_> {
     }
 }
 
-/// A variable's name at the start, and what follows.
+/// Splits a leading variable name from the rest of `text`.
 fn name(text: &str) -> Option<(&str, &str)> {
     let is_letter = |c: char| c == '_' || c.is_ascii_alphabetic();
     if !text.starts_with(is_letter) {
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operator_does_its_part() {
+    fn all_substitution_operators_work() {
         for (text, filled) in [
             ("x:$A-alpine", "x:1-alpine"),
             ("${A}${NONE}$EMPTY", "1"),

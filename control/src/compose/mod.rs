@@ -1,23 +1,22 @@
-//! Stack files: what `docker stack` reads, in the words of Docker's client and
-//! of today's Compose Specification.
+//! Parses stack files, in the format of `docker stack` and of the Compose Specification.
 //!
-//! Owns: reading YAML, filling in variables, merging several files, and the
-//! long form of everything that has a short one. Invariant: the same files,
-//! folder and environment give the same stack; every refusal names the file,
-//! the line, the column, the field, and a way out. Does not know: files and
-//! processes. Who has them gives texts, hears which files services name
-//! ([`Draft::named_files`]), and gives those too.
+//! This module parses YAML, substitutes variables, merges files and expands short syntax to
+//! long syntax. It does no I/O: the caller passes in the files' text, and then the contents
+//! of the files that services name ([`Draft::named_files`]).
 //!
-//! | module | does |
+//! Invariants: the same files, directory and environment give the same stack. Every error
+//! names the file, line, column and field, and suggests a fix.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `encoding`, `yaml` | bytes become text, and text becomes YAML events |
-//! | `read`, `node` | YAML becomes a tree whose values know where they stand |
+//! | `encoding`, `yaml` | decode bytes to text, and text to YAML events |
+//! | `read`, `node` | build a tree of values with source positions |
 //! | `interpolate`, `dotenv`, `envfile` | variables |
-//! | `include`, `select` | other files; which services there are |
-//! | `words`, `beyond` | keys of other Compose files, and those of this cluster alone |
-//! | `model`, `part` | what there is; how each part is read, merged and printed |
-//! | `settle` | what only the whole file and its surroundings tell |
-//! | `specs` | what the cluster is asked for |
+//! | `include`, `select` | referenced files; selection of services |
+//! | `words`, `beyond` | Compose-only keys; skep's extensions |
+//! | `model`, `part` | the data model; parsing, merging and printing of each part |
+//! | `settle` | resolve what depends on the whole file and its environment |
+//! | `specs` | convert the stack to API specs |
 
 mod beyond;
 mod dotenv;
@@ -72,33 +71,32 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One stack file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct File {
-    /// As the user calls it; for messages.
+    /// The name as the user gave it, for messages.
     pub name: String,
     pub text: String,
-    /// Where its paths start from, if not where those of the first file do.
+    /// The base directory for its paths, if it differs from the first file's.
     pub folder: Option<String>,
-    /// Variables that it has where the environment does not set them.
+    /// Default values for variables that the environment does not set.
     pub variables: BTreeMap<String, String>,
-    /// As many files before it, from the first on, are of other applications: what
-    /// it resets or overrides stays as it is there.
+    /// The number of leading files that belong to other applications. This file's `!reset` and
+    /// `!override` do not affect them.
     pub apart: usize,
-    /// It is no part of the stack: services of other files extend its own. Its
-    /// name is its absolute path.
+    /// The file is only a base for `extends` and is not part of the stack. Its name is its absolute
+    /// path.
     pub is_base: bool,
 }
 
-/// The variable of the environment that names active profiles, with commas
-/// between; `*`: all.
+/// Environment variable with the active profiles, separated by commas. `*` means all.
 pub const PROFILES: &str = "COMPOSE_PROFILES";
 
-/// What a stack file may refer to.
+/// The working directory and environment in which stack files are read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Surroundings {
-    /// The absolute folder that relative paths start from.
+    /// The absolute base directory for relative paths.
     pub folder: String,
-    /// The client's variables.
+    /// The client's environment variables.
     pub environment: BTreeMap<String, String>,
-    /// Whether variables in the files are filled in.
+    /// Whether to substitute variables in the files.
     pub interpolates: bool,
 }
 
@@ -124,7 +122,7 @@ impl Surroundings {
         self.environment.get(name).cloned()
     }
 
-    /// What one file sees: its own folder, and its own variables below the others.
+    /// Returns the context for one file: its own directory, and its own variables as defaults.
     fn of(&self, file: &File) -> Self {
         let mut environment = file.variables.clone();
         environment.extend(self.environment.clone());
@@ -136,46 +134,46 @@ impl Surroundings {
     }
 }
 
-/// What is worth a word though the files are sound.
+/// Warnings about valid files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remarks {
     pub warnings: Vec<String>,
-    /// What the stack says, but not when it is printed.
+    /// Settings that take effect but are missing from the printed stack.
     pub unprintable: Vec<String>,
     pub ineffective: Ineffective,
 }
 
-/// What one file says of the stack.
+/// One file's part of the stack.
 #[derive(Clone, Debug)]
 struct Layer {
     name: String,
     stack: Stack,
-    /// Its own.
+    /// The file's own directory and environment.
     surroundings: Surroundings,
 }
 
-/// Files that were read, and may yet need others.
+/// Parsed stack files, before the files that their services name have been read.
 #[derive(Clone, Debug)]
 pub struct Draft {
     files: Vec<Layer>,
-    /// The same files, to find the places of problems.
+    /// The files' syntax trees, used to locate errors.
     sources: Vec<(String, Node)>,
     remarks: Remarks,
     left_out: BTreeSet<String>,
 }
 
-/// A stack, of however many files.
+/// A stack, merged from all its files.
 #[derive(Clone, Debug)]
 pub struct Loaded {
     pub stack: Stack,
     pub remarks: Remarks,
     sources: Vec<(String, Node)>,
-    /// Services of no active profile.
+    /// Services that are in no active profile.
     left_out: BTreeSet<String>,
 }
 
-/// Reads stack files; the first decides on nothing but the order. What they
-/// include and extend is to be among them: see [`with_included`].
+/// Parses stack files in order; the first file has no special role. The files that they include or
+/// extend must be in `files`: see [`with_included`].
 pub fn read(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem> {
     let mut draft = read_all(files, surroundings).map_err(|problem| with_cause(problem, files))?;
     let false_spaces = files.iter().filter_map(false_space);
@@ -217,7 +215,7 @@ fn read_all(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem
                 layer.stack.forget(path);
             }
         }
-        // What a base says beside its services is nobody's.
+        // Discard most warnings of a base file: only its services are used.
         let mut unheard = Remarks::default();
         let remarks = match file.is_base {
             true => &mut unheard,
@@ -244,7 +242,7 @@ fn read_all(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem
     Ok(draft)
 }
 
-/// The stack of one file, as far as that alone tells.
+/// Builds the stack of a single file, before merging.
 fn make(
     file: &File,
     top: &Node,
@@ -261,7 +259,7 @@ fn make(
     if file.folder.is_none() {
         return Ok(stack);
     }
-    // The other files know neither its folder nor its variables.
+    // Resolve paths and variables now: this file's directory and variables are its own.
     for service in stack.services.values_mut() {
         for file in &mut service.env_file.0 {
             file.path = settle::absolute(folder, &file.path);
@@ -280,8 +278,7 @@ fn make(
     Ok(stack)
 }
 
-/// The files' values, and which of their services there are: all of them say that
-/// together.
+/// Parses all files and selects the active services, which depends on all files together.
 fn parse_all<'a>(
     files: &'a [File],
     surroundings: &Surroundings,
@@ -314,7 +311,7 @@ fn parse_all<'a>(
     Ok(parsed)
 }
 
-/// A file's values with their variables filled in, in the words of stack files.
+/// Parses a file, substitutes its variables and translates Compose keys to stack file keys.
 fn parse(
     file: &File,
     surroundings: &Surroundings,
@@ -338,7 +335,7 @@ fn parse(
     remarks.warnings.extend(located.map(|of| of.to_string()));
     if let Value::Map(entries) = &mut top.value {
         let asked = beyond::Asked::of(entries)?;
-        // What it names was read before.
+        // The included files were loaded earlier.
         entries.retain(|entry| entry.key != "include");
         let services = section(entries, "services");
         selection = Selection::take(services).map_err(|problem| problem.within("services"))?;
@@ -351,7 +348,7 @@ fn parse(
     Ok((top, selection))
 }
 
-/// The entries of one part of the file.
+/// Returns the entries of a top-level section.
 fn section<'a>(top: &'a mut [Entry], name: &str) -> &'a mut [Entry] {
     match top.iter_mut().find(|entry| entry.key == name) {
         Some(Entry {
@@ -367,8 +364,7 @@ fn section<'a>(top: &'a mut [Entry], name: &str) -> &'a mut [Entry] {
 }
 
 impl Draft {
-    /// The files that services name, of variables, labels and rights, as absolute
-    /// paths.
+    /// Returns the absolute paths of the env, label and security profile files that services name.
     pub fn named_files(&self) -> impl Iterator<Item = String> {
         self.files.iter().flat_map(|layer| {
             let services = layer.stack.services.values();
@@ -377,8 +373,8 @@ impl Draft {
         })
     }
 
-    /// The whole stack, given the text of each of [`Self::named_files`], or why
-    /// there is none.
+    /// Merges the files into one stack. `read` has the text or the read error for each of
+    /// [`Self::named_files`].
     pub fn finish(
         self,
         read: &BTreeMap<String, Result<String, String>>,
@@ -423,7 +419,7 @@ impl Draft {
 }
 
 impl Loaded {
-    /// What the cluster is asked for when the stack is deployed as `name`.
+    /// Returns the API specs for deploying the stack as `name`.
     pub fn specs(&self, name: &str) -> Result<Specs, Problem> {
         let specs = specs::specs(&self.stack, &self.left_out, name);
         specs.map_err(|problem| problem.located(&self.sources))
@@ -431,7 +427,7 @@ impl Loaded {
 }
 
 impl Service {
-    /// As they stand in the stack file.
+    /// Returns the paths of the files that the service names, as written.
     fn named_files(&self) -> impl Iterator<Item = &str> {
         let variables = self.env_file.0.iter().map(|file| file.path.as_str());
         let labels = self.label_file.0.iter().map(String::as_str);
@@ -441,8 +437,8 @@ impl Service {
 }
 
 impl Stack {
-    /// Lays a later file's stack over this one: services are merged, everything
-    /// else is replaced by name.
+    /// Merges a later file's stack into this one. Services are merged; all other objects are
+    /// replaced by name.
     fn add(&mut self, over: Self) {
         self.services.lay_over(over.services);
         self.networks.extend(over.networks);
@@ -451,8 +447,7 @@ impl Stack {
         self.configs.extend(over.configs);
     }
 
-    /// The stack as a file, in the long form of everything, to the letter as
-    /// Docker's client prints it.
+    /// Prints the stack as YAML in long syntax, exactly as Docker's client does.
     pub fn to_yaml(&self) -> String {
         let mut top = self.print();
         if let Value::Map(entries) = &mut top

@@ -1,6 +1,5 @@
-//! The words of a stack file, to Docker's field, and in the order in which its
-//! client prints them. Below them stand those of the Compose Specification
-//! that a swarm understands too.
+//! The data model of a stack file. Fields match Docker's and are in the order in which its client
+//! prints them. They are followed by the Compose Specification fields that skep also supports.
 
 use super::mounts::Mounts;
 use super::part::record;
@@ -14,9 +13,9 @@ use super::value::{
 use std::collections::BTreeMap;
 
 record! {
-    /// What a stack is made of.
+    /// The top level of a stack file.
     pub struct Stack {
-        /// Docker's number for the words above; it changes nothing.
+        /// The file format version. It has no effect.
         version: Scalar = "version",
         services: BTreeMap<String, Service> = "services",
         networks: BTreeMap<String, Network> = "networks",
@@ -28,7 +27,7 @@ record! {
 }
 
 record! {
-    /// A service: what its tasks run, and under `deploy` how.
+    /// A service: its container configuration, and its Swarm settings under `deploy`.
     pub struct Service {
         build: Build = "build",
         cap_add: Vec<String> = "cap_add",
@@ -79,14 +78,14 @@ record! {
         tty: bool = "tty",
         ulimits: BTreeMap<String, Ulimit> = "ulimits",
         user: String = "user",
-        /// Docker's client accepts it and loses it.
+        /// Docker's client accepts this field but discards it.
         oom_score_adj: i64 = "oom_score_adj",
         userns_mode: String = "userns_mode",
         volumes: Mounts = "volumes",
         working_dir: String = "working_dir",
         dns_opt: Vec<String> = "dns_opt",
         group_add: Vec<Scalar> = "group_add",
-        /// Their labels are among the service's once they were read.
+        /// Once these files are read, their labels are added to `labels`.
         label_file: Texts = "label_file",
     }
     ignored [
@@ -98,7 +97,7 @@ record! {
 }
 
 record! {
-    /// Kept for whoever reads it: a swarm runs images that are there.
+    /// Build settings. They are kept for other tools; a swarm does not build images.
     pub struct Build {
         context: String = "context",
         dockerfile: String = "dockerfile",
@@ -129,7 +128,7 @@ record! {
         /// `replicated`, `global`, `replicated-job` or `global-job`.
         mode: String = "mode",
         replicas: Option<u64> = "replicas",
-        /// Of the service; the containers' stand beside `deploy`.
+        /// The service's labels. Container labels are set outside `deploy`.
         labels: Pairs = "labels",
         update_config: Option<Rollout> = "update_config",
         rollback_config: Option<Rollout> = "rollback_config",
@@ -232,7 +231,7 @@ record! {
 }
 
 record! {
-    /// How a service is on one network.
+    /// A service's settings on one network.
     pub struct Attachment {
         aliases: Vec<String> = "aliases",
         driver_opts: Pairs = "driver_opts",
@@ -258,7 +257,7 @@ record! {
 }
 
 record! {
-    /// Where a network's addresses come from.
+    /// A network's IP address management settings.
     pub struct Ipam {
         driver: String = "driver",
         config: Vec<Pool> = "config",
@@ -287,7 +286,7 @@ record! {
 }
 
 record! {
-    /// A volume of a storage plugin that the cluster keeps.
+    /// A cluster volume, provided by a storage plugin.
     pub struct ClusterVolume {
         group: String = "group",
         access_mode: Option<AccessMode> = "access_mode",
@@ -315,7 +314,7 @@ record! {
 }
 
 record! {
-    /// It has no options.
+    /// Block access mode, which has no options.
     pub struct BlockVolume {}
 }
 
@@ -347,19 +346,19 @@ record! {
 }
 
 record! {
-    /// A secret or a config: what the cluster keeps and tasks read as a file.
+    /// A secret or a config, which the cluster stores and tasks read as a file.
     pub struct Content {
         name: String = "name",
-        /// Where the client reads it.
+        /// The file from which the client reads the data.
         file: String = "file",
         external: External = "external",
         labels: Pairs = "labels",
         driver: String = "driver",
         driver_opts: Pairs = "driver_opts",
         template_driver: String = "template_driver",
-        /// The variable of the client's environment that has it.
+        /// The client's environment variable that holds the data.
         environment: Variable = "environment",
-        /// The thing itself.
+        /// The data, given inline.
         content: String = "content",
     }
 }

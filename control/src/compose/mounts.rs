@@ -1,4 +1,4 @@
-//! What a service's tasks see of disks: `data:/var/lib:ro`, or the long form.
+//! A service's mounts, in short syntax (`data:/var/lib:ro`) or long syntax.
 
 use super::node::{Node, Value};
 use super::part::{Dropped, Part, lay_over_by_key, record};
@@ -6,7 +6,7 @@ use super::problem::Problem;
 use super::references::Mode;
 
 record! {
-    /// One folder of a task that comes from elsewhere.
+    /// One mount of a task.
     pub struct Mount {
         /// `bind`, `volume`, `tmpfs`, `npipe`, `image` or `cluster`.
         kind: String = "type",
@@ -26,14 +26,14 @@ record! {
     pub struct Bind {
         propagation: String = "propagation",
     }
-    // Made on whatever board a task came to, a folder would be empty there: a
-    // task that finds none says so.
+    // `create_host_path` would create an empty directory on whichever node runs the task. Without
+    // it, the task reports the missing path.
     ignored ["create_host_path", "recursive", "selinux"];
 }
 
 record! {
     pub struct VolumeOptions {
-        /// What the image has there is not copied in.
+        /// Do not copy the image's files into the volume.
         nocopy: bool = "nocopy",
         subpath: String = "subpath",
     }
@@ -54,7 +54,7 @@ record! {
 }
 
 record! {
-    /// A volume of a storage plugin that the cluster keeps; it has no options.
+    /// Options of a cluster volume mount. There are none.
     pub struct Cluster {}
 }
 
@@ -80,7 +80,7 @@ impl Part for Mounts {
         items.map(mount).collect::<Result<_, _>>().map(Self)
     }
 
-    /// A later file's mount takes the place of the one at the same target.
+    /// A later file's mount replaces the one with the same target.
     fn lay_over(&mut self, over: Self) {
         lay_over_by_key(&mut self.0, over.0, |mount| mount.target.clone());
     }
@@ -92,8 +92,8 @@ impl Part for Mounts {
     }
 }
 
-/// `[SOURCE:]TARGET[:OPTION,...]`. One letter before a colon is a drive of
-/// Windows, as for Docker's client.
+/// Parses `[SOURCE:]TARGET[:OPTION,...]`. A single letter before a colon is a Windows drive, as in
+/// Docker's client.
 fn short(text: &str) -> Result<Mount, String> {
     let mut mount = Mount::default();
     if text.is_empty() {
@@ -134,7 +134,7 @@ fn short(text: &str) -> Result<Mount, String> {
     Ok(mount)
 }
 
-/// Takes the options that are known; Docker's client passes over the others.
+/// Applies the known options and ignores the others, as Docker's client does.
 fn set(mount: &mut Mount, options: &str) {
     const PROPAGATIONS: &[&str] = &[
         "private", "rprivate", "shared", "rshared", "slave", "rslave",
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_mount_is_refused() {
+    fn invalid_mounts_are_rejected() {
         for text in ["", "data::ro", ":/data", "data:/data:ro:x", "data:"] {
             assert!(short(text).is_err(), "{text}");
         }

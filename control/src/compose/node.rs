@@ -1,8 +1,8 @@
-//! A stack file as a tree: every value knows where it stands.
+//! The syntax tree of a stack file, with a source position for every value.
 
 use super::problem::{Place, Problem};
 
-/// A value and its place in the file.
+/// A value and its position in the file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Node {
     pub(super) place: Place,
@@ -10,26 +10,25 @@ pub(super) struct Node {
     pub(super) merge: Merge,
 }
 
-/// What becomes of the value that an earlier file, or an extended service, has
-/// in the same place.
+/// How a value combines with the same field of an earlier file or an extended service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Merge {
-    /// Both count, by the rules of the field.
+    /// Merge both by the field's rules.
     #[default]
     Both,
-    /// `!override`: only the new one.
+    /// `!override`: use only the new value.
     New,
-    /// `!reset`: none.
+    /// `!reset`: discard both values.
     Neither,
 }
 
-/// What YAML can say, as far as a stack file needs it.
+/// The YAML value types that stack files need.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) enum Value {
     #[default]
     Null,
     Bool(bool),
-    /// Wide enough for every signed and unsigned number of 64 bits.
+    /// Wide enough for all signed and unsigned 64-bit integers.
     Int(i128),
     Float(f64),
     Text(String),
@@ -41,7 +40,7 @@ pub(super) enum Value {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Entry {
     pub(super) key: String,
-    /// Where the key stands.
+    /// The position of the key.
     pub(super) place: Place,
     pub(super) node: Node,
 }
@@ -60,7 +59,7 @@ impl Value {
         Self::Text(text.into())
     }
 
-    /// A mapping that was made, not read.
+    /// Builds a mapping without source positions.
     pub(super) fn map<K: Into<String>>(entries: impl IntoIterator<Item = (K, Self)>) -> Self {
         let entry = |(key, value): (K, Self)| Entry {
             key: key.into(),
@@ -70,14 +69,15 @@ impl Value {
         Self::Map(entries.into_iter().map(entry).collect())
     }
 
-    /// A list that was made, not read.
+    /// Builds a list without source positions.
     pub(super) fn list(items: impl IntoIterator<Item = Self>) -> Self {
         Self::List(items.into_iter().map(Node::from).collect())
     }
 }
 
 impl Node {
-    /// How far a path of names and numbers leads from here, and where to.
+    /// Follows a path of keys and indexes as far as it exists. Returns the depth and the position
+    /// reached.
     pub(super) fn reach<'a>(&self, path: impl Iterator<Item = &'a str>) -> (usize, Place) {
         let mut reached = (0, self);
         for word in path {
@@ -97,7 +97,7 @@ impl Node {
         (reached.0, reached.1.place)
     }
 
-    /// Refuses `!reset` and `!override` where they would be passed over.
+    /// Rejects `!reset` and `!override` on a node where they would have no effect.
     pub(super) fn merges(&self) -> Result<(), Problem> {
         match self.merge {
             Merge::Both => Ok(()),
@@ -108,12 +108,12 @@ impl Node {
         }
     }
 
-    /// `what` is wrong here.
+    /// Returns an error at this node's position.
     pub(super) fn wrong(&self, what: impl Into<String>) -> Problem {
         Problem::new(self.place, what)
     }
 
-    /// Docker's words for a value of another type.
+    /// Returns a type error, worded as in Docker.
     pub(super) fn must_be(&self, what: &str) -> Problem {
         let found = match &self.value {
             Value::Null => return self.wrong(format!("must be {what}, but has no value")),
@@ -125,7 +125,7 @@ impl Node {
         self.wrong(format!("must be {what}, not {found}"))
     }
 
-    /// The entries of a mapping; none where nothing stands.
+    /// Returns the entries of a mapping. Null counts as empty.
     pub(super) fn entries(&self) -> Result<&[Entry], Problem> {
         match &self.value {
             Value::Map(entries) => Ok(entries),
@@ -134,7 +134,7 @@ impl Node {
         }
     }
 
-    /// The items of a list; none where nothing stands.
+    /// Returns the items of a list. Null counts as empty.
     pub(super) fn items(&self) -> Result<&[Self], Problem> {
         match &self.value {
             Value::List(items) => Ok(items),
@@ -143,7 +143,7 @@ impl Node {
         }
     }
 
-    /// A text. A number is not one by itself: `user: 0100` would be 64.
+    /// Returns a string. Numbers are rejected, because `user: 0100` would become 64.
     pub(super) fn text(&self) -> Result<&str, Problem> {
         match &self.value {
             Value::Text(text) => Ok(text),
@@ -155,12 +155,12 @@ impl Node {
         }
     }
 
-    /// A text, or a number or truth value as Docker's client writes it out.
+    /// Returns a string, number or boolean as text, formatted as by Docker's client.
     pub(super) fn scalar(&self) -> Result<String, Problem> {
         super::scalar::shown(&self.value).ok_or_else(|| self.must_be("a string or a number"))
     }
 
-    /// A whole number, also one that a variable or quotes made a text.
+    /// Returns an integer. Also accepts a string, which quoting or a variable produces.
     pub(super) fn integer(&self) -> Result<i64, Problem> {
         let number = match &self.value {
             Value::Int(number) => i64::try_from(*number).ok(),
@@ -173,12 +173,12 @@ impl Node {
         number.ok_or_else(|| self.must_be("an integer"))
     }
 
-    /// A whole number from 0 on.
+    /// Returns a non-negative integer.
     pub(super) fn count(&self) -> Result<u64, Problem> {
         u64::try_from(self.integer()?).map_err(|_| self.must_be("0 or more"))
     }
 
-    /// A number, also one that a variable or quotes made a text.
+    /// Returns a finite number. Also accepts a string, which quoting or a variable produces.
     pub(super) fn float(&self) -> Result<f64, Problem> {
         let number = match &self.value {
             Value::Int(number) => Some(*number as f64),
@@ -191,7 +191,7 @@ impl Node {
             .ok_or_else(|| self.must_be("a number"))
     }
 
-    /// A truth value, also in the words of YAML 1.1.
+    /// Returns a boolean. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
     pub(super) fn boolean(&self) -> Result<bool, Problem> {
         match &self.value {
             Value::Bool(is) => Ok(*is),
@@ -205,7 +205,7 @@ impl Node {
     }
 }
 
-/// The start of a text that may be long.
+/// Truncates a long text for an error message.
 fn shortened(text: &str) -> String {
     /// Enough to find it in the file.
     const CHARS_MAX: usize = 60;

@@ -1,9 +1,8 @@
-//! The four things that every part of a stack file can do: be read, be merged
-//! with another file's, be left out when empty, and be printed.
+//! The trait for all parts of a stack file: parsing, merging, an emptiness check and printing.
 //!
-//! A record lists its fields once, by [`record!`], in the order in which
-//! Docker's client prints them; plain values have their impls here, and the
-//! forms that are the format's own (ports, mounts, ...) in modules of their own.
+//! A struct lists its fields once in [`record!`], in the order in which Docker's client prints
+//! them. Plain values are implemented here; types with their own syntax (ports, mounts, ...) have
+//! their own modules.
 
 use super::node::{Node, Value};
 use super::print::natural;
@@ -12,30 +11,31 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A part of a stack file.
 pub(super) trait Part: Sized + Default {
-    /// Takes any syntax that the format has for it.
+    /// Parses the part from any of its syntaxes.
     fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem>;
 
-    /// Lays a later file's part over this one. What is empty covers nothing.
+    /// Merges a later file's part into this one. An empty value does not override.
     fn lay_over(&mut self, over: Self);
 
-    /// Forgets what the names of `path` lead to from here: all of it without
-    /// any, and where nothing has a name.
+    /// Resets the value at `path`. Resets the whole part if the path is empty or the part has no
+    /// named children.
     fn forget(&mut self, _path: &[String]) {
         *self = Self::default();
     }
 
-    /// Whether it is left out when printed.
+    /// Returns true if the part is omitted when printing.
     fn is_empty(&self) -> bool;
 
-    /// In its long form.
+    /// Returns the part in long syntax.
     fn print(&self) -> Value;
 }
 
-/// Fields of the Compose Specification that were met, that a swarm has no use
-/// for, and that were dropped.
+/// The Compose Specification fields that were present but dropped, because a swarm does not use
+/// them.
 pub(super) type Dropped = BTreeSet<String>;
 
-/// A field that its record does not know.
+/// Handles an unknown field: records it as dropped if it is in `ignored`, and otherwise returns an
+/// error with a suggestion.
 pub(super) fn unknown(
     key: &super::node::Entry,
     known: &[&'static str],
@@ -68,13 +68,12 @@ macro_rules! record {
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct $name {
             $( $(#[$said])* pub $field: $kind, )*
-            /// The fields that begin with `x-`: whoever reads the file may have a
-            /// use for them.
+            /// The `x-` fields, kept for other tools.
             pub extensions: $crate::compose::part::Extensions,
         }
 
         impl $name {
-            /// Every word that may stand in it.
+            /// The names of all known fields.
             const WORDS: &[&str] = &[$( $word ),*];
         }
 
@@ -181,8 +180,8 @@ impl Part for i64 {
     }
 }
 
-/// How many. Unlike other numbers, 0 covers what an earlier file said: no
-/// replicas are a wish.
+/// A count. Unlike other numbers, 0 overrides an earlier file's value, because zero replicas is a
+/// valid request.
 impl Part for u64 {
     fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
         node.count()
@@ -198,7 +197,7 @@ impl Part for u64 {
     }
 }
 
-/// A record that may be there and say nothing, which is printed.
+/// An optional part. If present, it is printed even when it is empty.
 impl<T: Part> Part for Option<T> {
     fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
         match node.value {
@@ -247,7 +246,7 @@ impl<T: Part> Part for Vec<T> {
     }
 }
 
-/// Things by the user's names for them.
+/// A mapping with user-defined keys.
 impl<T: Part> Part for BTreeMap<String, T> {
     fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
         let entries = node.entries()?.iter();
@@ -282,15 +281,15 @@ impl<T: Part> Part for BTreeMap<String, T> {
     }
 }
 
-/// The entries of a mapping with the user's names, in the order of printing.
+/// Returns a mapping's entries in printing order.
 pub(super) fn sorted<T>(map: &BTreeMap<String, T>) -> impl Iterator<Item = (&String, &T)> {
     let mut entries: Vec<_> = map.iter().collect();
     entries.sort_by(|(one, _), (other, _)| natural(one, other));
     entries.into_iter()
 }
 
-/// Lays a later file's list over an earlier one in which each item has a key of
-/// its own. What is merged is sorted by it, as Docker's client does.
+/// Merges a later file's list into an earlier one, replacing items with the same key. The merged
+/// list is sorted by key, as in Docker's client.
 pub(super) fn lay_over_by_key<T, K: Ord>(items: &mut Vec<T>, over: Vec<T>, key: fn(&T) -> K) {
     if items.is_empty() {
         *items = over;
@@ -301,7 +300,7 @@ pub(super) fn lay_over_by_key<T, K: Ord>(items: &mut Vec<T>, over: Vec<T>, key: 
     *items = by_key.into_values().collect();
 }
 
-/// Fields that begin with `x-`, as they stand in the file.
+/// The `x-` fields, as written in the file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Extensions(BTreeMap<String, Value>);
 
@@ -333,7 +332,7 @@ impl Extensions {
     }
 }
 
-/// Lays one free value over another: mappings are merged, lists appended.
+/// Merges two untyped values: mappings are merged, lists appended and others replaced.
 fn cover(value: &mut Value, over: Value) {
     match (value, over) {
         (Value::Map(entries), Value::Map(over)) => {
@@ -349,7 +348,7 @@ fn cover(value: &mut Value, over: Value) {
     }
 }
 
-/// Takes out what the names of a path lead to.
+/// Removes the entry at `path`.
 fn cut(value: &mut Value, path: &[String]) {
     let (Value::Map(entries), Some((name, rest))) = (value, path.split_first()) else {
         return;
@@ -360,7 +359,7 @@ fn cut(value: &mut Value, path: &[String]) {
     }
 }
 
-/// The value with every mapping in the order of printing.
+/// Returns the value with all its mappings sorted in printing order.
 fn in_order(value: &Value) -> Value {
     match value {
         Value::Map(entries) => {

@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 record! {
-    /// One port of a service's tasks, and where it is reached.
+    /// A container port and how it is published.
     pub struct Port {
         /// `ingress` or `host`.
         mode: String = "mode",
         target: u64 = "target",
-        /// 0: the cluster chooses one.
+        /// 0 lets the cluster choose a port.
         published: u64 = "published",
         protocol: String = "protocol",
         host_ip: HostIp = "host_ip",
@@ -21,8 +21,8 @@ record! {
     ignored ["name", "app_protocol"];
 }
 
-/// The one address at which a port is published. It is never printed: Docker's
-/// stack files have no word for it, and its client refuses Compose's.
+/// The host address on which a port is published. It is never printed, because Docker's stack
+/// format has no such field and its client rejects Compose's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostIp(pub String);
 
@@ -69,9 +69,8 @@ impl Part for Ports {
         Ok(Self(ports))
     }
 
-    /// A later file's port takes the place of the one that is published under
-    /// the same number. Docker's client forgets the protocol there, and all but
-    /// one of the ports whose number the cluster chooses.
+    /// A later file's port replaces the one with the same published port and protocol. Docker's
+    /// client ignores the protocol here, and keeps only one of the automatically assigned ports.
     fn lay_over(&mut self, over: Self) {
         lay_over_by_key(&mut self.0, over.0, |port| {
             let chosen = (port.published == 0).then_some(port.target);
@@ -90,7 +89,7 @@ impl Part for Ports {
     }
 }
 
-/// `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, with ranges.
+/// Parses `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`. Ports may be ranges.
 fn short(text: &str) -> Result<Vec<Port>, String> {
     let (rest, protocol) = match text.rsplit_once('/') {
         Some((rest, "")) => (rest, "tcp".to_owned()),
@@ -122,7 +121,7 @@ fn short(text: &str) -> Result<Vec<Port>, String> {
         .ok_or_else(|| format!("invalid ranges specified for container and host Ports: {text}"))
 }
 
-/// Each target and where it is published; one target may have a whole range.
+/// Returns (target, published) pairs. A single target may be published on a whole range.
 fn pair(
     targets: &RangeInclusive<u16>,
     published: Option<&RangeInclusive<u16>>,
@@ -151,7 +150,7 @@ fn ports(pairs: &[(u16, u16)], protocol: &str, address: &str) -> Vec<Port> {
         ..Port::default()
     };
     let mut ports: Vec<Port> = pairs.iter().map(port).collect();
-    // Docker's client orders a range as texts: 10000 before 9999.
+    // Docker's client sorts a range as strings: 10000 before 9999.
     ports.sort_by_key(|port| port.target.to_string());
     ports
 }
@@ -166,7 +165,7 @@ fn range(text: &str) -> Option<RangeInclusive<u16>> {
 mod tests {
     use super::*;
 
-    /// `published:target/protocol` of each port.
+    /// Returns each port as `published:target/protocol`.
     fn read(text: &str) -> Result<Vec<String>, String> {
         let shown = |p: &Port| format!("{}:{}/{}", p.published, p.target, p.protocol);
         short(text).map(|ports| ports.iter().map(shown).collect())
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_port_is_refused() {
+    fn invalid_ports_are_rejected() {
         for text in [
             "", "a:80", "80:", "70000", "80/icmp", "x:80:80", "1-3:1-2", "3-1",
         ] {

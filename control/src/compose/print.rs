@@ -1,16 +1,16 @@
-//! Nodes as YAML, to the letter as Docker's client prints them: two blanks a
-//! level, lists indented, quotes only where they are needed.
+//! Prints nodes as YAML, exactly as Docker's client does: two spaces per level, indented lists, and
+//! quotes only where needed.
 
 use super::node::{Entry, Node, Value};
 use super::scalar;
 use std::cmp::Ordering;
 
-/// Blanks a level.
+/// Spaces per level.
 const INDENT: usize = 2;
-/// Of a key that stands on the line of its value.
+/// Maximum length of a key that is printed on the same line as its value.
 const KEY_BYTES_MAX: usize = 128;
 
-/// A document whose top is a mapping.
+/// Prints a document whose top level is a mapping.
 pub(super) fn document(top: &Value) -> String {
     let mut text = String::new();
     match top {
@@ -21,15 +21,14 @@ pub(super) fn document(top: &Value) -> String {
     text
 }
 
-/// Entries, each on a line of its own; the first goes on where the text stands
-/// when `starts_here`.
+/// Prints one entry per line. With `starts_here`, the first entry continues the current line.
 fn mapping(text: &mut String, entries: &[Entry], indent: usize, starts_here: bool) {
     for (number, entry) in entries.iter().enumerate() {
         if number > 0 || !starts_here {
             new_line(text, indent);
         }
-        // A key that is long, or has lines, stands alone; its value goes on where
-        // the colon stands.
+        // A long or multi-line key uses YAML's explicit form: `? key`, then `: value` on the next
+        // line.
         let is_alone = entry.key.len() > KEY_BYTES_MAX || entry.key.contains('\n');
         if is_alone {
             text.push_str("? ");
@@ -93,7 +92,7 @@ fn leaf(text: &mut String, value: &Value, indent: usize) {
     }
 }
 
-/// A text in the plainest style that means it.
+/// Prints a string in the simplest style that preserves it.
 fn word(text: &mut String, content: &str, indent: usize) {
     let needs_escapes = content.chars().any(needs_escape);
     let has_space_at_break = content.contains(" \n");
@@ -114,7 +113,7 @@ fn word(text: &mut String, content: &str, indent: usize) {
     }
 }
 
-/// Whether YAML's own signs are not in the way.
+/// Returns true if the text has no YAML indicators that would require quotes.
 fn is_plain(content: &str) -> bool {
     let blank_after = |at: usize| content[at + 1..].chars().next().is_none_or(|c| c == ' ');
     let first = content.chars().next().unwrap_or(' ');
@@ -133,8 +132,8 @@ fn is_plain(content: &str) -> bool {
         && !content.ends_with(' ')
 }
 
-/// What the format cannot show as it is: controls, marks of byte order, and all
-/// beyond the basic plane.
+/// Returns true for characters that must be escaped: control characters, byte order marks and
+/// everything outside the Basic Multilingual Plane.
 fn needs_escape(c: char) -> bool {
     match c {
         '\n' | '\t' | ' '..='~' => false,
@@ -183,7 +182,7 @@ fn double_quoted(text: &mut String, content: &str) {
     text.push('"');
 }
 
-/// A text of several lines, as it is.
+/// Prints a multi-line string as a literal block scalar.
 fn block(text: &mut String, content: &str, indent: usize) {
     text.push('|');
     if content.starts_with([' ', '\n']) {
@@ -194,8 +193,7 @@ fn block(text: &mut String, content: &str, indent: usize) {
         Some(rest) if rest.is_empty() || rest.ends_with('\n') => text.push('+'),
         Some(_) => {}
     }
-    // Docker's client swallows a line break at the start, and so its output is
-    // equal to this.
+    // Drop a leading line break, to match the output of Docker's client.
     let lines = content.strip_prefix('\n').unwrap_or(content);
     if lines.is_empty() {
         return;
@@ -212,8 +210,8 @@ fn block(text: &mut String, content: &str, indent: usize) {
     }
 }
 
-/// The order of keys that are the user's: numbers in them count as numbers,
-/// and what is no letter comes first.
+/// Compares user-defined keys in natural order: runs of digits compare as numbers, and non-letters
+/// come first.
 pub(super) fn natural(one: &str, other: &str) -> Ordering {
     let (a, b): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let Some(at) = a.iter().zip(&b).position(|(a, b)| a != b) else {
@@ -228,7 +226,7 @@ pub(super) fn natural(one: &str, other: &str) -> Ordering {
         (false, true) => return Ordering::Less,
         (false, false) => {}
     }
-    // A zero inside a number is a digit like any other; before one it is none.
+    // Zeros inside a number are significant; leading zeros are not.
     let inside_number = a[..at]
         .iter()
         .rev()

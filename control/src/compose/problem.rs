@@ -1,21 +1,21 @@
-//! What is wrong with a stack file: the place, the field, and the way out.
+//! Errors in a stack file, with their position, field and suggested fix.
 
 use super::node::Node;
 use std::fmt;
 
-/// A place in a file, counted from one; the default is no place.
+/// A 1-based position in a file. The default value means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub line: usize,
     pub column: usize,
 }
 
-/// Why a stack file is refused. Shown as `FILE:LINE:COLUMN: FIELD WHAT`.
+/// An error in a stack file. Displayed as `FILE:LINE:COLUMN: FIELD WHAT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     pub(super) file: String,
     pub(super) place: Place,
-    /// The names that lead to the field, the innermost first.
+    /// The field's path, innermost name first.
     path: Vec<String>,
     what: String,
 }
@@ -30,7 +30,7 @@ impl Problem {
         }
     }
 
-    /// The same problem, seen from the field around it.
+    /// Adds the name of the enclosing field to the path.
     pub(super) fn within(mut self, name: impl Into<String>) -> Self {
         self.path.push(name.into());
         self
@@ -49,8 +49,8 @@ impl Problem {
 }
 
 impl Problem {
-    /// Finds the place of a problem that knows only its field: where the most of
-    /// its path stands, in the later file if several have it and none is named.
+    /// Fills in a missing position from the field's path, using the deepest match. If no file is
+    /// set and several match equally, the later one wins.
     pub(super) fn located(mut self, files: &[(String, Node)]) -> Self {
         if self.place != Place::default() {
             return self;
@@ -86,8 +86,8 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The word of `known` that was probably meant: at most a third of its letters
-/// differ, or one is the other with more behind it.
+/// Returns the closest word in `known`, if at most a third of the letters differ. Ignores case, and
+/// treats `-` as `_`.
 pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let plain = |text: &str| text.to_ascii_lowercase().replace('-', "_");
     let word = plain(word);
@@ -99,8 +99,7 @@ pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
         .map(|(_, known)| known)
 }
 
-/// Letters to add, drop, replace or swap with their neighbour until one word is
-/// the other.
+/// Returns the edit distance: insertions, deletions, substitutions and adjacent transpositions.
 fn distance(one: &str, other: &str) -> usize {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut rows = vec![(0..=other.len()).collect::<Vec<usize>>()];
@@ -128,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_word_is_found_and_a_far_one_is_not() {
+    fn only_similar_words_are_suggested() {
         let known = ["image", "networks", "healthcheck", "cap_add", "env_file"];
         assert_eq!(nearest("imgae", known), Some("image"));
         assert_eq!(nearest("network", known), Some("networks"));
@@ -139,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_names_file_place_and_field() {
+    fn a_problem_shows_its_file_position_and_field() {
         let problem = Problem::new(Place { line: 3, column: 7 }, "must be a list")
             .within("ports")
             .within("web")
