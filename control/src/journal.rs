@@ -1,39 +1,38 @@
-//! Bytes of a log on disk: framing, checksums, recovery from a torn tail.
+//! The on-disk format of a log: framing, checksums, and recovery from a torn tail. No I/O.
 //!
 //! ```text
-//! file  = frame* zeros            grown in zero-filled segments beforehand
+//! file  = frame* zeros            preallocated in zero-filled segments
 //! frame = magic crc len 0 seq payload padding to 8 bytes
 //!         u32   u32 u32 u32 u64   all little endian
 //! ```
-//! The checksum covers everything but magic and itself. The first frame of a
-//! file has a random `seq`, each further one the next number: bytes inside of a
-//! payload cannot pose as a frame.
+//! The checksum covers everything except the magic and itself. The first frame of a file has
+//! a random `seq` and later frames count up from it, so that bytes inside a payload cannot
+//! be mistaken for a frame.
 //!
-//! **Invariant:** one write is one frame, and a log has at most one write under
-//! way. So a crash can tear only the last frame; anything else that does not
-//! read is damage and is reported, never skipped. This module knows no file.
+//! Invariant: each write is one frame, and a log has at most one write in flight. So a crash
+//! can tear only the last frame. Any other invalid data is corruption, which is reported and
+//! never skipped.
 
 use std::fmt;
 
-/// The file is grown by so many zero bytes at a time, so that a write changes
-/// no metadata: one flush a commit instead of two (measured: 5 kB of flash a
-/// commit against 17).
+/// The file grows by this many zero bytes at a time, so that a write changes no metadata. A commit
+/// then needs one flush instead of two, and a measured 5 kB of flash writes instead of 17 kB.
 pub const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// A payload may not be larger; a damaged length cannot ask for more memory.
-/// Room for a snapshot of 100,000 assignments ten times over.
+/// Maximum payload size, which also bounds the memory that a corrupt length can claim. Ten times
+/// the size of a snapshot with 100,000 assignments.
 pub const PAYLOAD_BYTES_MAX: usize = 256 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"skp1");
 const HEADER_BYTES: usize = 24;
 const ALIGN: usize = 8;
 
-/// Which of the two logs of a node.
+/// One of the two logs of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Log {
     /// `DATA/consensus/log`: the replicated log and its snapshot.
     Consensus,
-    /// `DATA/node/log`: what this node was last told, and its attempts.
+    /// `DATA/node/log`: this node's last assignments and bulletin, and its task attempts.
     Node,
 }
 
@@ -49,16 +48,15 @@ impl fmt::Display for Log {
 /// One write to stable storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Put `bytes` at `offset` and sync the data. The file is grown by
-    /// [`SEGMENT_BYTES`] of zeros beforehand; beyond the last write it reads
-    /// as zeros.
+    /// Write `bytes` at `offset` and sync the data. The file is extended beforehand by
+    /// [`SEGMENT_BYTES`] of zeros, so it reads as zeros after the last write.
     At {
         log: Log,
         offset: u64,
         bytes: Vec<u8>,
     },
-    /// Replace the whole file atomically: after a crash it is the old or the
-    /// new one. Empty `bytes`: the file is to be empty or gone.
+    /// Replace the entire file atomically, so that a crash leaves the old or the new one. If
+    /// `bytes` is empty, the file must end up empty or absent.
     Replace {
         log: Log,
         bytes: Vec<u8>,
@@ -66,21 +64,20 @@ pub enum Write {
     },
 }
 
-/// What becomes of the files that a log was before: they lie beside it, for
-/// people to go back to.
+/// What a replacement does with previous log files, which are kept beside the log for manual
+/// recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Older {
-    /// They stay as they are.
+    /// Leave them unchanged.
     Stay,
-    /// So many stay, of which the youngest is the one that is replaced.
+    /// Keep this many. The file being replaced becomes the newest.
     Keep(usize),
-    /// They go, durably, before the write is told to be: nobody is to read them
-    /// any more.
+    /// Delete them durably before the write is acknowledged, so that they can no longer be read.
     Go,
 }
 
-/// What survived is damaged beyond a torn tail. Who goes on with what does read
-/// has forgotten what it acknowledged.
+/// A log is damaged beyond a torn tail. Continuing with the readable part loses acknowledged
+/// writes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{log} is damaged at byte {offset}: {reason}")]
 pub struct Corrupt {
@@ -89,14 +86,14 @@ pub struct Corrupt {
     pub reason: String,
 }
 
-/// What survived was sealed with another key: nothing is damaged.
+/// A log is intact but encrypted with another key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {log} was sealed with another key than this node's")]
 pub struct WrongKey {
     pub log: Log,
 }
 
-/// Why a log does not read.
+/// The reason why a log cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     #[error(transparent)]
@@ -106,7 +103,7 @@ pub enum Unreadable {
 }
 
 impl Unreadable {
-    /// Which log.
+    /// Returns the affected log.
     pub fn log(&self) -> Log {
         match self {
             Self::Corrupt(of) => of.log,
@@ -115,33 +112,32 @@ impl Unreadable {
     }
 }
 
-/// Where the next frame goes.
+/// The write position of a log: the next frame's offset and sequence number.
 #[derive(Clone, Debug)]
 pub struct Journal {
     log: Log,
     seq: u64,
     offset: u64,
-    /// Size right after the last replacement: what it is worth when compact. Of
-    /// a log that was read back, that of its first frame: else one that is
-    /// opened more often than it quadruples would grow for ever.
+    /// The log's size after the last replacement, which estimates its compacted size. For a
+    /// recovered log, this is the size of its first frame. Otherwise a log that is reopened before
+    /// it quadruples would grow forever.
     compact: u64,
 }
 
-/// A file read back.
+/// The result of reading a log file.
 #[derive(Debug)]
 pub struct Recovery<'a> {
     pub journal: Journal,
-    /// The first frame's number; the others count on.
+    /// The first frame's sequence number. Later frames count up from it.
     pub first_seq: u64,
     /// Every payload, oldest first.
     pub payloads: Vec<&'a [u8]>,
-    /// The tail was torn: the file must be replaced by `payloads` before
-    /// anything is put behind them.
+    /// The tail was torn. The file must be rewritten from `payloads` before anything is appended.
     pub is_torn: bool,
 }
 
 impl Journal {
-    /// An empty log; its first write must be a [`Journal::replace`].
+    /// Creates an empty log. Its first write must be a [`Journal::replace`].
     pub fn new(log: Log) -> Self {
         Self {
             log,
@@ -151,17 +147,17 @@ impl Journal {
         }
     }
 
-    /// Reads a file back.
+    /// Parses a log file.
     ///
     /// # Errors
-    /// When a frame that is not the last does not read.
+    /// Fails if the first frame, or any frame other than the last, is invalid.
     pub fn recover(log: Log, file: &[u8]) -> Result<Recovery<'_>, Corrupt> {
         let (recovery, damage) = Self::recover_begin(log, file);
         damage.map_or(Ok(recovery), Err)
     }
 
-    /// The same for who goes on with a damaged file: what is before the damage, as
-    /// if the rest were a torn tail, and the damage.
+    /// Like `recover`, but tolerates corruption: returns the frames before it, as if the rest were
+    /// a torn tail, together with the error.
     pub fn recover_begin(log: Log, file: &[u8]) -> (Recovery<'_>, Option<Corrupt>) {
         let mut recovery = Recovery {
             journal: Self::new(log),
@@ -189,7 +185,7 @@ impl Journal {
         }
         recovery.is_torn = true;
         let reason = if at == 0 {
-            // The first frame comes with an atomic replacement.
+            // The first frame is written by an atomic replacement, so it cannot be torn.
             "the file does not begin with a whole frame"
         } else if follows(file, at, recovery.journal.seq) {
             "a frame does not read, but later ones do"
@@ -204,12 +200,12 @@ impl Journal {
         (recovery, Some(damage))
     }
 
-    /// The number of the frame that [`Journal::append`] makes next.
+    /// Returns the sequence number of the next frame from [`Journal::append`].
     pub fn next_seq(&self) -> u64 {
         self.seq
     }
 
-    /// The write that puts one more payload behind what is there.
+    /// Returns the write that appends `payload`.
     pub fn append(&mut self, payload: &[u8]) -> Write {
         assert!(self.offset > 0, "a log begins with a replacement");
         let bytes = frame(self.seq, payload);
@@ -223,8 +219,7 @@ impl Journal {
         }
     }
 
-    /// The write that puts `payloads` in the place of everything. `first_seq`
-    /// is random.
+    /// Returns the write that replaces the log with `payloads`. `first_seq` must be random.
     pub fn replace(&mut self, first_seq: u64, payloads: &[&[u8]]) -> Write {
         self.seq = first_seq;
         let mut bytes = Vec::new();
@@ -241,7 +236,7 @@ impl Journal {
         }
     }
 
-    /// The write that empties the log.
+    /// Returns the write that empties the log.
     pub fn erase(&mut self) -> Write {
         *self = Self::new(self.log);
         Write::Replace {
@@ -251,20 +246,20 @@ impl Journal {
         }
     }
 
-    /// Nothing was written yet, or all was erased.
+    /// Returns true if nothing was written yet or the log was erased.
     pub fn is_empty(&self) -> bool {
         self.offset == 0
     }
 
-    /// Bytes in use.
+    /// Returns the number of bytes in use.
     pub fn len(&self) -> u64 {
         self.offset
     }
 
-    /// It has grown to several times what it is worth.
+    /// Returns true if the log exceeds both `floor_bytes` and several times its compacted size.
     pub fn is_bloated(&self, floor_bytes: u64) -> bool {
-        /// Compacting writes everything once; at a factor of four it adds a
-        /// third to what is written anyway.
+        /// Compaction rewrites everything once. At a factor of four, it adds a third to the bytes
+        /// written.
         const FACTOR: u64 = 4;
         self.offset > floor_bytes && self.offset > self.compact.saturating_mul(FACTOR)
     }
@@ -273,7 +268,7 @@ impl Journal {
 struct Frame<'a> {
     seq: u64,
     payload: &'a [u8],
-    /// Where the next one begins.
+    /// The offset of the next frame.
     end: usize,
 }
 
@@ -322,7 +317,7 @@ fn frame(seq: u64, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A whole frame with a number above `seq` begins somewhere behind `at`.
+/// Returns true if a valid frame with a sequence number above `seq` starts after `at`.
 fn follows(file: &[u8], at: usize, seq: u64) -> bool {
     let mut next = at + ALIGN;
     while next + HEADER_BYTES <= file.len() {
@@ -349,7 +344,7 @@ mod tests {
 
     const SECTOR: usize = 512;
 
-    /// A disk that does what it is told.
+    /// Applies a write to an in-memory file.
     fn put(file: &mut Vec<u8>, write: &Write) {
         match write {
             Write::At { offset, bytes, .. } => {
@@ -363,7 +358,8 @@ mod tests {
         }
     }
 
-    /// A file of `count` payloads of growing size.
+    /// Returns a file with `count` payloads of increasing size, the payloads, and their end
+    /// offsets.
     fn sample(count: usize) -> (Vec<u8>, Vec<Vec<u8>>, Vec<usize>) {
         let mut journal = Journal::new(Log::Node);
         let (mut file, mut payloads, mut ends) = (Vec::new(), Vec::new(), Vec::new());
@@ -385,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn written_payloads_are_recovered() {
         let (file, payloads, ends) = sample(9);
         let recovery = Journal::recover(Log::Node, &file).unwrap();
         assert_eq!(recovery.payloads, payloads);
@@ -400,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_is_read_back_knows_what_it_has_grown_by() {
+    fn a_recovered_log_still_detects_bloat() {
         let (file, ..) = sample(9);
         let recovery = Journal::recover(Log::Node, &file).unwrap();
         assert!(recovery.journal.is_bloated(0));
@@ -456,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_inside_of_a_payload_is_not_a_frame() {
+    fn a_frame_inside_a_payload_is_not_taken_for_a_frame() {
         let inner = frame(12, b"posing");
         let mut journal = Journal::new(Log::Consensus);
         let mut file = Vec::new();
@@ -470,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_are_too_strange_to_read() {
+    fn recovery_never_panics_on_random_corruption() {
         let (file, ..) = sample(5);
         let mut word = 9usize;
         let mut below = |bound: usize| {

@@ -1,5 +1,5 @@
-//! JSON as it was sent: keys keep their order, absent keys read as
-//! null. Reading is total: a field of another type reads as that type's zero.
+//! A JSON value that preserves key order. Accessors never fail: a missing key reads as null, and a
+//! field of the wrong type reads as the requested type's zero value.
 
 use std::fmt;
 
@@ -21,19 +21,19 @@ pub enum Value {
 
 static NULL: Value = Value::Null;
 
-/// Fields that Docker's own types call otherwise than its JSON does.
+/// Fields whose name in Docker's Go types differs from their JSON key.
 const GO_NAMES: [(&str, &str); 1] = [("AuxAddress", "AuxiliaryAddresses")];
 
 impl Value {
-    /// Reads JSON.
+    /// Parses JSON.
     ///
     /// # Errors
-    /// It is none.
+    /// Fails if `bytes` is not valid JSON.
     pub fn parse(bytes: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(bytes)
     }
 
-    /// The field of a map.
+    /// Returns a field of a map.
     pub fn get(&self, key: &str) -> Option<&Self> {
         match self {
             Self::Map(entries) => entries.iter().find(|(k, _)| k == key).map(|(_, v)| v),
@@ -41,8 +41,8 @@ impl Value {
         }
     }
 
-    /// The field of a map under Go's spelling of it: `APIVersion` and `ID` in
-    /// templates are `ApiVersion` and `Id` in JSON.
+    /// Returns a field of a map by its Go name. For example, `APIVersion` and `ID` in templates are
+    /// `ApiVersion` and `Id` in JSON.
     pub fn get_as_go(&self, key: &str) -> Option<&Self> {
         let Self::Map(entries) = self else {
             return None;
@@ -59,14 +59,14 @@ impl Value {
         }
     }
 
-    /// A field deeper down: `Spec.Mode.Replicated`.
+    /// Returns the value at a dotted path such as `Spec.Mode.Replicated`, or null.
     pub fn at(&self, path: &str) -> &Self {
         path.split('.')
             .try_fold(self, |value, key| value.get(key))
             .unwrap_or(&NULL)
     }
 
-    /// The string, or nothing.
+    /// Returns the string, or `""`.
     pub fn str(&self) -> &str {
         match self {
             Self::String(s) => s,
@@ -74,17 +74,17 @@ impl Value {
         }
     }
 
-    /// The string at a path, or nothing.
+    /// Returns the string at `path`, or `""`.
     pub fn text(&self, path: &str) -> &str {
         self.at(path).str()
     }
 
-    /// The number at a path, or 0.
+    /// Returns the integer at `path`, or 0.
     pub fn int(&self, path: &str) -> i64 {
         self.at(path).as_int()
     }
 
-    /// The number, or 0.
+    /// Returns the number as an integer, or 0.
     pub fn as_int(&self) -> i64 {
         match self {
             Self::Int(n) => *n,
@@ -93,7 +93,7 @@ impl Value {
         }
     }
 
-    /// The number at a path, or 0.
+    /// Returns the number at `path`, or 0.
     pub fn float(&self, path: &str) -> f64 {
         match self.at(path) {
             Self::Int(n) => *n as f64,
@@ -102,22 +102,22 @@ impl Value {
         }
     }
 
-    /// Whether `true` is at a path.
+    /// Returns true if the value at `path` is `true`.
     pub fn bool(&self, path: &str) -> bool {
         matches!(self.at(path), Self::Bool(true))
     }
 
-    /// Whether it is null, or was not there.
+    /// Returns true if the value is null or missing.
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
-    /// The elements at a path, or none.
+    /// Returns the elements of the list at `path`, or an empty slice.
     pub fn list(&self, path: &str) -> &[Self] {
         self.at(path).elements()
     }
 
-    /// The elements of a list, or none.
+    /// Returns the elements of a list, or an empty slice.
     pub fn elements(&self) -> &[Self] {
         match self {
             Self::List(items) => items,
@@ -125,12 +125,12 @@ impl Value {
         }
     }
 
-    /// The strings at a path, or none.
+    /// Returns the list at `path` as strings.
     pub fn strings(&self, path: &str) -> Vec<&str> {
         self.list(path).iter().map(Self::str).collect()
     }
 
-    /// The entries of the map at a path, or none.
+    /// Returns the entries of the map at `path`, or an empty slice.
     pub fn entries(&self, path: &str) -> &[(String, Self)] {
         match self.at(path) {
             Self::Map(entries) => entries,
@@ -138,12 +138,12 @@ impl Value {
         }
     }
 
-    /// Entries of the map at a path ordered by key, as Go prints maps.
+    /// Returns the entries of the map at `path` sorted by key, as Go prints maps.
     pub fn sorted(&self, path: &str) -> Vec<(&str, &Self)> {
         self.at(path).sorted_root()
     }
 
-    /// [`Self::sorted`] of the value itself.
+    /// Like [`Self::sorted`], for the value itself.
     pub fn sorted_root(&self) -> Vec<(&str, &Self)> {
         let Self::Map(entries) = self else {
             return Vec::new();
@@ -153,7 +153,7 @@ impl Value {
         entries
     }
 
-    /// Sets a field of a map, at the end when it is new.
+    /// Sets a field of a map. A new field is appended.
     pub fn set(&mut self, key: &str, value: impl Into<Self>) {
         if !matches!(self, Self::Map(_)) {
             *self = Self::Map(Vec::new());
@@ -166,7 +166,7 @@ impl Value {
         }
     }
 
-    /// The field at a path, made if it is not there.
+    /// Returns the field at `path`, creating it if it is missing.
     pub fn at_mut(&mut self, path: &str) -> &mut Self {
         let mut place = self;
         for key in path.split('.') {
@@ -194,14 +194,14 @@ impl Value {
         }
     }
 
-    /// Takes a field out of a map.
+    /// Removes a field from a map.
     pub fn remove(&mut self, key: &str) {
         if let Self::Map(entries) = self {
             entries.retain(|(k, _)| k != key);
         }
     }
 
-    /// In one line, as `{{json .}}` prints it.
+    /// Returns compact JSON, as `{{json .}}` prints it.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
@@ -344,8 +344,7 @@ impl<'de> Visitor<'de> for Reader {
     }
 }
 
-/// Lays JSON text out with four blanks a level; numbers and strings stay
-/// byte for byte what they were.
+/// Indents JSON text by four spaces per level. Numbers and strings are preserved byte for byte.
 pub fn indent(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
     let (mut depth, mut in_string, mut escaped, mut opened) = (0_usize, false, false, false);
@@ -407,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_made_on_the_way() {
+    fn at_mut_creates_missing_fields() {
         let mut v = Value::Null;
         v.at_mut("a.b").set("c", 1);
         assert_eq!(v.to_json(), r#"{"a":{"b":{"c":1}}}"#);

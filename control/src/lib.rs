@@ -1,16 +1,14 @@
-//! Every decision of a skep node: what runs where, what is restarted, what an
-//! operator's request becomes. Deterministic and synchronous: it takes events
-//! and time and returns actions.
+//! The control plane of a skep node: it decides what runs where, what is restarted, and how API
+//! requests change the cluster. It is deterministic and synchronous: it takes events and the time,
+//! and returns actions.
 //!
-//! **Invariant:** nothing in this crate reads a clock, a file, a socket, the
-//! environment or a random source other than a generator seeded at
-//! construction, and nothing iterates a hash map. `clippy.toml` beside this
-//! crate bans the names; `tests/tidy` checks the imports.
+//! Invariant: nothing in this crate reads a clock, a file, a socket, the environment, or any random
+//! source other than a generator seeded at construction, and nothing iterates over a hash map. The
+//! crate's `clippy.toml` bans those APIs, and `tests/tidy` checks the imports.
 //!
-//! Begin with [`engine`], which leads every input to one of the others: what a
-//! user asks for to [`request`], what managers agree upon to [`consensus`], what
-//! nodes say of themselves to [`gossip`]. A leader decides in [`plan`], each node
-//! in [`worker`].
+//! Start with [`engine`], which dispatches every input: API requests to [`request`], Raft messages
+//! to [`consensus`], and node liveness and records to [`gossip`]. The leader schedules tasks in
+//! [`plan`], and each node runs its own in [`worker`].
 
 mod access;
 mod allocate;

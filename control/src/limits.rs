@@ -13,18 +13,18 @@ use serde::Serialize;
 /// agent sets it when its cgroup allows less than the machine has.
 pub const MEMORY_LABEL: &str = "skep.memory";
 
-/// Memory of the smallest task, in bytes: its shim, namespaces and process.
+/// Memory used by the smallest task, in bytes: its shim, namespaces and process.
 const TASK_BYTES: u64 = 1536 << 10;
-/// Tasks of one node, whatever its memory: their endpoints fill a gossip record.
+/// Maximum tasks per node, regardless of memory. Their endpoints must fit in a gossip record.
 const NODE_TASKS_MAX: u64 = 2_000;
 /// A node keeps about eight copies of a task's spec; they may take a quarter of
 /// its memory.
 const NODE_SPEC_SHARE: u64 = 32;
-/// Specs of the tasks of one node, in bytes: they are sent in one message.
+/// Maximum total size of one node's task specs, in bytes. They are sent in one message.
 pub(crate) const NODE_SPEC_BYTES_MAX: u64 = 16 << 20;
 
-/// Manager memory for each task of the swarm, in bytes: four times what a task
-/// takes in the tables, which leaves room for its history and for listing it.
+/// Manager memory per task of the swarm, in bytes. Four times a task's size in the cluster state,
+/// which leaves room for its history and for listing it.
 const MANAGED_TASK_BYTES: u64 = 16 << 10;
 /// Writing a snapshot makes about four copies of all objects; they may take a
 /// quarter of a manager's memory.
@@ -32,9 +32,9 @@ const OBJECT_SHARE: u64 = 16;
 /// The leader may have to send the specs of all placed tasks at once.
 const PLACED_SHARE: u64 = 4;
 
-/// Published ports of one service. Every node opens two sockets for each.
+/// Maximum published ports per service. Every node opens two sockets for each.
 pub(crate) const PORTS_MAX: usize = 16_384;
-/// The spec of a network, a node or the swarm, in bytes. Every node gets a copy.
+/// Maximum size of the spec of a network, a node or the swarm, in bytes. Every node gets a copy.
 pub(crate) const SMALL_SPEC_BYTES_MAX: u64 = 1 << 20;
 
 /// How many tasks a node can take, and how large their specs may be together.
@@ -53,7 +53,7 @@ impl NodeRoom {
         }
     }
 
-    /// Returns this room and a quarter more.
+    /// Returns these limits raised by a quarter.
     pub(crate) fn with_slack(self) -> Self {
         Self {
             tasks: self.tasks + self.tasks / 4,
@@ -61,21 +61,22 @@ impl NodeRoom {
         }
     }
 
-    /// Returns whether so many tasks, with specs of that total weight, fit.
+    /// Returns whether `tasks` tasks with specs of `spec_bytes` in total fit.
     pub(crate) fn holds(self, tasks: u64, spec_bytes: u64) -> bool {
         tasks <= self.tasks && spec_bytes <= self.spec_bytes
     }
 }
 
-/// What the manager with the least memory can hold.
+/// Swarm-wide limits, derived from the manager with the least memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SwarmRoom {
     pub(crate) memory_bytes: u64,
-    /// Replicas of all services together.
+    /// Maximum replicas of all services together.
     pub(crate) tasks: u64,
-    /// Weight of all services, revisions, networks and labels of files.
+    /// Maximum estimated size of all services, revisions, networks, and labels of secrets and
+    /// configs.
     pub(crate) object_bytes: u64,
-    /// Weight of the specs of all placed tasks.
+    /// Maximum estimated size of the specs of all placed tasks.
     pub(crate) placed_bytes: u64,
 }
 
@@ -93,7 +94,7 @@ impl SwarmRoom {
     }
 }
 
-/// A node that does not report its memory is not limited by it.
+/// Returns a node's memory in bytes, or `u64::MAX` (no limit) if it reports none.
 fn memory_bytes(node: &NodeDescription) -> u64 {
     let label = node.engine.labels.get(MEMORY_LABEL);
     let label = label.and_then(|text| units::ram_in_bytes(text).ok());
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn many_empty_strings_are_not_free() {
+    fn empty_strings_count_toward_the_weight() {
         assert!(weight(&vec![String::new(); 1_000]) > 16_000);
     }
 }

@@ -1,9 +1,9 @@
-//! Repair of what was missed: two nodes compare what they know, first in one
-//! number, then in one a bucket, then by the lines of the buckets that differ.
+//! Anti-entropy, which repairs missed updates. Two nodes compare a root hash, then one hash per
+//! bucket, then the entries of the buckets that differ.
 //!
-//! **Invariant:** two nodes that know the same say one short message to each
-//! other, however large the cluster is. A digest covers who is up and how new
-//! their records are; the dead are not in it, so that they fade everywhere.
+//! Invariant: two nodes with the same state exchange one short message, regardless of cluster size.
+//! A digest covers the live members and the versions of their records. Dead members are left out,
+//! so that they eventually expire everywhere.
 
 use super::identity::Identity;
 use super::record::Stamp;
@@ -16,17 +16,17 @@ use crate::wire::Contact;
 use foca::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A random member is compared with so often, in ms, ...
+/// Interval between comparisons with a random neighbour, in ms.
 const QUIET_EVERY: u64 = 30_000;
-/// ... and so often within [`LATELY`] of a change.
+/// The comparison interval within [`LATELY`] of a change, in ms.
 const BUSY_EVERY: u64 = 5_000;
-/// In ms.
+/// How long a change counts as recent, in ms.
 const LATELY: u64 = 20_000;
-/// So many of all compare at once with who came up.
+/// Expected number of members that compare at once with a member that came up.
 const GREETERS: usize = 6;
-/// ... but none of them again within this, in ms: many may come up at once.
+/// Minimum interval between such comparisons on one node, in ms. Many members may come up at once.
 const REST: u64 = 250;
-/// Lines of one answer; the rest comes with the next comparison.
+/// Maximum number of entries in a response. The rest follow in the next comparison.
 const ENTRIES_MAX: usize = 8_192;
 
 #[derive(Default)]
@@ -60,9 +60,9 @@ impl Sync {
 }
 
 impl Gossip {
-    /// Somebody came up. Some of those who see it compare with it at once, and
-    /// whoever was alone: that is how a newcomer learns everything, and how
-    /// halves that were apart do.
+    /// Handles a member that came up. A few random members compare with it at once, and a node that
+    /// was alone always does. This gives a new node the full state and reconciles the sides of a
+    /// partition.
     pub(super) fn compare_with_new(&mut self, now: Millis, contact: Contact) {
         self.sync.something_changed(now);
         self.sync.at.get_or_insert(now.plus(BUSY_EVERY));
@@ -152,8 +152,8 @@ impl Gossip {
         }
     }
 
-    /// Learns who lives, asks for what is newer there, and says what is newer
-    /// here.
+    /// Merges a peer's entries: learns the live members, requests records that are newer there, and
+    /// sends those that are newer here.
     fn hear_entries(&mut self, now: Millis, from: &NodeId, entries: &[Entry]) {
         let known: BTreeMap<NodeId, Member<Identity>> = self
             .swim
@@ -200,7 +200,7 @@ impl Gossip {
         self.send_records(from, newer);
     }
 
-    /// Says what the other lacks in these buckets, or has older.
+    /// Sends the entries in these buckets that the peer lacks or has in an older version.
     fn answer_entries(&mut self, from: &NodeId, buckets: &[u8], entries: &[Entry]) {
         let buckets: BTreeSet<usize> = buckets.iter().map(|n| usize::from(*n)).collect();
         let theirs: BTreeMap<&NodeId, &Identity> = entries
@@ -216,7 +216,7 @@ impl Gossip {
         });
         lines.truncate(ENTRIES_MAX);
         if !lines.is_empty() {
-            // The records of those that it lacks altogether it will ask for.
+            // The peer then requests the records that it lacks.
             self.answer(from, &Say::Lacking(lines));
         }
     }
@@ -227,7 +227,7 @@ impl Gossip {
         }
     }
 
-    /// Who is up, with this node.
+    /// Returns the digest entries of all live members, including this node.
     fn lines(&self) -> Vec<Entry> {
         let all = self.swim.active().chain([self.swim.me()]);
         let all = all.filter(|id| !self.removed.contains(&id.node));
@@ -263,7 +263,7 @@ impl Gossip {
             .map_or(Stamp::default(), |record| record.stamp)
     }
 
-    /// Records of those whom membership has forgotten.
+    /// Drops the records of nodes that SWIM no longer tracks.
     fn drop_strangers(&mut self) {
         let known: BTreeSet<&NodeId> = self
             .swim
@@ -292,14 +292,13 @@ fn bucket(node: &NodeId) -> usize {
     (hash([node.0.as_bytes()]) % BUCKETS as u64) as usize
 }
 
-/// The same number on every machine, whatever its word size; not against an
-/// adversary, who could only hide from himself. Fowler, Noll and Vo's
-/// function, in its variant 1a.
+/// Computes an FNV-1a hash, which is the same on every architecture. It is not collision-resistant,
+/// but an attacker could only hide updates from itself.
 fn hash<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     let mut sum = 0xcbf2_9ce4_8422_2325u64;
     for byte in pieces.into_iter().flatten() {
         sum = (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     }
-    // Its upper bits are better than its lower ones.
+    // Mix in the upper bits, which are better distributed than the lower ones.
     sum ^ (sum >> 29)
 }

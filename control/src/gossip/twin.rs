@@ -1,51 +1,50 @@
-//! Two boards with one key: a card was copied.
+//! Detects two nodes with the same key, which happens when a disk is cloned.
 //!
-//! Both claim one id. A claim from another life is this node's own past as
-//! long as it does not answer: the past is frozen, and once this node has
-//! renewed itself above it, nothing larger of it comes. A life that answers
-//! every renewal with a larger one is alive: a twin. Anybody can say such
-//! claims, so its records must have answered as well, which only the key can sign.
+//! Both claim the same ID. A claim with another `life` number may also come from this node's own
+//! earlier run. Such a claim is frozen: once this node has renewed its identity above it, no higher
+//! one follows. A `life` that outbids every renewal is a running clone. Any member can forge
+//! claims, so that `life` must also have signed ever newer records, which requires the key.
 //!
-//! **Who stands down:** the younger. A node that had lived for [`SETTLED`]
-//! before it first heard of the other is the elder, and goes on; who hears of
-//! it earlier has just started, and stands down. If both were settled, for the
-//! net was cut between them, neither does at first; after [`PATIENCE`] the one
-//! with the smaller life number does, a number that both know. A node never
-//! stands down for its own past.
+//! The newer node yields. A node that ran for [`SETTLED`] before it first saw the other is the
+//! older one and continues. A node that sees the other sooner has just started and yields. If both
+//! were settled, because of a partition, neither yields at first. After [`PATIENCE`] the one with
+//! the lower `life` number does, which both can determine. A node never yields to its own earlier
+//! run.
 
 use super::identity::Identity;
 use crate::model::Millis;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// A node that was a member for so long is no newcomer, in ms.
+/// Uptime after which a node no longer counts as newly started, in ms.
 const SETTLED: u64 = 10_000;
-/// So many renewals are answered by the past only by a very odd chance.
+/// Number of outbid renewals that identifies a clone. Stale claims are very unlikely to reach it.
 const ANSWERS: u32 = 3;
-/// Foreign lives remembered: more than anyone restarts within old news' time.
+/// Maximum number of other `life` values tracked. More than a node restarts while stale updates
+/// still circulate.
 const LIVES_MAX: usize = 64;
-/// It is said again so often while it goes on, in ms.
+/// Interval between repeated reports of a clone that persists, in ms.
 const REPEAT_EVERY: u64 = 10_000;
-/// A younger twin is gone by then, in ms.
+/// Time within which a newer clone has yielded, in ms.
 const PATIENCE: u64 = 30_000;
 
-/// Another board has this node's key.
+/// Another node that has this node's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Twin {
     pub addr: SocketAddr,
-    /// This board is the younger: it shall leave the name to the other.
+    /// This node must yield its ID to the other.
     pub stands_down: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Twins {
     lives: BTreeMap<u32, Life>,
-    /// By life: the largest epoch that it signed, and how many there were.
+    /// Per `life`: the highest epoch that it signed, and the number of rising epochs seen.
     signed: BTreeMap<u32, (u64, u32)>,
 }
 
 struct Life {
-    /// The largest that we have heard of it.
+    /// The highest incarnation seen for this `life`.
     incarnation: u64,
     answers: u32,
     was_settled: bool,
@@ -54,9 +53,9 @@ struct Life {
 }
 
 impl Twins {
-    /// A record of that epoch has this node's signature, and is above its own.
+    /// Notes a record of `epoch` that is signed with this node's key and is newer than its own.
     pub(super) fn note_signed(&mut self, epoch: u64) {
-        // An epoch's lower half is its life.
+        // The lower 32 bits of an epoch are the `life` number.
         let life = epoch as u32;
         if self.signed.len() >= LIVES_MAX && !self.signed.contains_key(&life) {
             self.signed.pop_first();
@@ -67,7 +66,8 @@ impl Twins {
         }
     }
 
-    /// Hears a claim to this node's id. `born`: when this life began.
+    /// Handles a claim to this node's ID, and returns a detected clone. `born` is when this run
+    /// started.
     pub(super) fn hear(
         &mut self,
         now: Millis,

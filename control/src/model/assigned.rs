@@ -1,9 +1,8 @@
-//! What a node is told: all of its assignments at once, with a generation.
+//! The assignments that the leader sends to a node, always as a complete set with a generation.
 
 use super::*;
 
-/// One assignment with everything that its node needs, so that it can go on
-/// without any manager.
+/// One assignment, with everything that its node needs to run it without a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assigned {
     pub id: AssignmentId,
@@ -16,24 +15,24 @@ pub struct Assigned {
     pub desired: TaskState,
     pub task: TaskSpec,
     pub ports: Vec<PortConfig>,
-    /// Its addresses on the cluster's networks, decided by the leader.
+    /// The task's addresses on the cluster's networks, allocated by the leader.
     pub addresses: Vec<Address>,
 }
 
 impl Assigned {
-    /// It is meant to run, now or when its turn comes.
+    /// Returns true if the task should run, now or later.
     pub fn is_live(&self) -> bool {
         self.desired <= TaskState::Running
     }
 }
 
-/// The whole truth for one node; replaces what it was told before.
+/// All assignments of one node. Replaces the previous set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentSet {
     pub node: NodeId,
-    /// Log index that this was made at; an older one is refused.
+    /// The log index at which this set was built. A node rejects an older one.
     pub generation: u64,
-    /// Tasks kept of a slot, the running one included; negative: all.
+    /// Number of tasks kept per slot, including the running one. Negative means all.
     pub history_limit: i64,
     pub assignments: Vec<Assigned>,
 }

@@ -1,36 +1,34 @@
-//! Services that scale by themselves: what their labels ask for, and what is
-//! measured of their tasks for it.
+//! Service autoscaling: the labels that configure it and the task metrics that drive it.
 
 use super::*;
 
-/// What the labels begin with that opt a service in.
+/// The prefix of the labels that enable autoscaling.
 pub const AUTOSCALE_PREFIX: &str = "skep.autoscale.";
 
-/// Most replicas that bounds may name; as many as a service may have.
+/// Maximum for the `min` and `max` labels, which equals a service's replica limit.
 const REPLICAS_MAX: u64 = 100_000;
-/// Highest target for CPU: that of a task without reservation or limit, on a
-/// board with a hundred cores.
+/// Maximum CPU target in percent: a task without reservation or limit on a node with 100 cores.
 const CPU_PERCENT_MAX: u64 = 10_000;
-/// Highest target for connections a second: no board takes more.
+/// Maximum target in connections per second. No node handles more.
 const RATE_MAX: u64 = 1_000_000;
 
-/// Between which bounds a service has its replicas, and by what.
+/// A service's autoscaling bounds and targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Autoscale {
     pub min: u64,
     pub max: u64,
-    /// What each task is to use, in percent of the CPU that it reserves; where
-    /// it reserves none, of its limit, and without a limit, of one core.
+    /// Target CPU usage per task, in percent of its reservation. Without a reservation it refers to
+    /// the limit, and without a limit to one core.
     pub cpu: Option<u64>,
-    /// Connections that each task is to take in a second.
+    /// Target connections per second per task.
     pub rate: Option<u64>,
 }
 
 impl Autoscale {
-    /// What the labels of a service say; `None`: it does not scale by itself.
+    /// Parses a service's autoscale labels. Returns `None` if there are none.
     ///
     /// # Errors
-    /// Which label is wrong, and what would be right.
+    /// Names the invalid or missing label and the expected value.
     pub fn of(labels: &Labels) -> Result<Option<Self>, String> {
         let mut said = [None; 4];
         const WORDS: [(&str, u64); 4] = [
@@ -81,16 +79,15 @@ impl Autoscale {
 }
 
 impl ServiceSpec {
-    /// Between which bounds it scales by itself, if it does.
+    /// Returns the autoscale settings, if this is an autoscaled replicated service.
     pub fn autoscale(&self) -> Option<Autoscale> {
-        // What is in the tables was checked.
+        // Specs in the cluster state have already been validated.
         let scale = Autoscale::of(&self.labels).ok().flatten();
         scale.filter(|_| self.mode.replicated.is_some())
     }
 
-    /// Keeps the replicas within the bounds; where `before` scaled by itself,
-    /// too, those that it had come to. Returns whether other ones were asked
-    /// for.
+    /// Clamps the replicas to the autoscale bounds. If `before` was also autoscaled, starts from
+    /// its replica count instead. Returns true if the result differs from the requested count.
     pub fn keep_scale(&mut self, before: Option<&Self>) -> bool {
         let Some(scale) = self.autoscale() else {
             return false;
@@ -102,7 +99,7 @@ impl ServiceSpec {
         self.mode.replicas() != stated
     }
 
-    /// Of a replicated service.
+    /// Sets the replica count of a replicated service.
     pub fn set_replicas(&mut self, replicas: u64) {
         if let Some(replicated) = &mut self.mode.replicated {
             replicated.replicas = Some(replicas);
@@ -110,20 +107,20 @@ impl ServiceSpec {
     }
 }
 
-/// What a task has used since it began: counters, as the kernel has them.
+/// A task's cumulative kernel counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub cpu_nanos: u64,
-    /// TCP connections that it took.
+    /// Accepted TCP connections.
     pub connections: u64,
 }
 
-/// What a task uses lately, as its node says in coarse steps.
+/// A task's recent load, which its node reports in coarse steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskLoad {
-    /// In percent of one core.
+    /// CPU usage in percent of one core.
     pub cpu: u64,
-    /// TCP connections a second.
+    /// TCP connections per second.
     pub rate: u64,
 }
 
@@ -172,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn another_spec_goes_on_with_the_replicas_that_were_reached() {
+    fn an_update_keeps_the_autoscaled_replica_count() {
         let labels = &[("min", "2"), ("max", "6"), ("cpu", "50")][..];
         let (wide, none) = (labels, &[][..]);
         for (now, before, kept, is_other) in [

@@ -1,4 +1,4 @@
-//! More members than a node has neighbours.
+//! Tests a cluster with more members than a node has neighbours.
 
 use super::net::{Net, body, name};
 use crate::gossip::neighbours::NEIGHBOURS;
@@ -6,7 +6,7 @@ use crate::gossip::neighbours::NEIGHBOURS;
 const BOARDS: usize = 110;
 
 #[test]
-fn a_node_talks_to_few_and_knows_of_all() {
+fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
     let mut net = Net::cluster(31, BOARDS);
     let mut hidden = body(3);
     hidden.condition.lacks_vxlan = true;
@@ -17,7 +17,7 @@ fn a_node_talks_to_few_and_knows_of_all() {
         .iter_mut()
         .for_each(|board| board.partners.clear());
 
-    // Two rounds of probes of all, with news of both kinds.
+    // Run two full probe rounds, with a record change and a membership change.
     net.act(17, |gossip, now| gossip.set_own(now, body(4)));
     net.crash(2);
     net.run(6_500);
@@ -34,7 +34,7 @@ fn a_node_talks_to_few_and_knows_of_all() {
             .all(|(_, node, is_up)| *is_up || *node == name(2))
     );
 
-    // The last two find all that are dead, also those that were nobody's neighbours.
+    // The two survivors detect all failures, including those of non-neighbours.
     (0..BOARDS - 2).for_each(|n| net.crash(n));
     net.run(2 * 750 * BOARDS as u64);
     assert!(net.is_whole());

@@ -1,4 +1,4 @@
-//! What a member says of others does no harm that outlasts its words.
+//! Tests that a member's false claims about others cause no lasting harm.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn whole(seed: u8) -> Net {
 }
 
 #[test]
-fn nobody_stands_down_for_a_twin_that_has_not_its_key() {
+fn a_forged_clone_without_the_key_does_not_evict_a_node() {
     let mut net = whole(21);
     let mut twin = net.gossip(0).swim.me().clone();
     twin.life = u32::MAX;
@@ -25,7 +25,7 @@ fn nobody_stands_down_for_a_twin_that_has_not_its_key() {
 }
 
 #[test]
-fn who_is_said_to_have_left_objects_whatever_the_number() {
+fn a_node_refutes_a_forged_leave_of_any_incarnation() {
     for incarnation in [7, 1 << 62, u64::MAX] {
         let mut net = whole(22);
         let gone = identity::Identity {
@@ -43,7 +43,7 @@ fn who_is_said_to_have_left_objects_whatever_the_number() {
 }
 
 #[test]
-fn an_untrusted_member_has_no_other_member_marked_down() {
+fn an_untrusted_member_cannot_mark_another_member_down() {
     for (is_restricted, is_leaving) in [(false, true), (true, false), (true, true)] {
         let mut net = whole(23);
         for board in 0..5 {

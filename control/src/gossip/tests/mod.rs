@@ -1,4 +1,4 @@
-//! Stories of a little network.
+//! Gossip tests on a simulated network.
 
 mod crowd;
 mod liars;
@@ -9,14 +9,14 @@ use net::{Net, Seal, addr, body, name};
 use std::net::IpAddr;
 
 #[test]
-fn five_find_each_other_and_what_they_say() {
+fn five_nodes_converge_on_members_and_records() {
     let mut net = Net::cluster(1, 5);
     let took = net.wait(5_000, Net::is_whole).expect("they do");
     assert!(took <= 2_000, "{took} ms");
 }
 
 #[test]
-fn a_dead_node_is_known_in_time() {
+fn a_crashed_node_is_detected_in_time() {
     for (boards, usual, most) in [(5, 3_800, 5_500), (50, 4_500, 6_500)] {
         let (mut sum, mut worst, rounds) = (0, 0, if boards == 5 { 40 } else { 5 });
         for seed in 0..rounds {
@@ -42,14 +42,14 @@ fn a_dead_node_is_known_in_time() {
 }
 
 #[test]
-fn who_leaves_is_known_at_once_to_have_left() {
+fn a_graceful_leave_is_known_within_half_a_second() {
     let mut net = Net::cluster(3, 7);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
     net.act(3, Gossip::leave);
     let took = net.wait(5_000, |net| net.all_say(&name(3), false));
     assert!(took.expect("it is known") <= 500);
-    // It comes back with its key as if nothing had been.
+    // It rejoins with the same key.
     net.crash(3);
     net.start(3);
     net.act(3, |gossip, now| gossip.set_own(now, body(1)));
@@ -58,14 +58,14 @@ fn who_leaves_is_known_at_once_to_have_left() {
 }
 
 #[test]
-fn a_node_that_forgot_everything_is_the_same_node() {
+fn a_node_that_restarts_without_state_is_not_taken_for_a_clone() {
     for seed in 0..10 {
         let mut net = Net::cluster(seed, 5);
         net.wait(10_000, Net::is_whole)
             .expect("they find each other");
         net.act(2, |gossip, now| gossip.set_own(now, body(4)));
         net.run(1_000);
-        // At once, before anyone missed it, or later.
+        // Restart it either before or after its failure is detected.
         let later = if seed % 2 == 0 { 100 } else { 20_000 };
         net.crash(2);
         net.run(later);
@@ -80,7 +80,7 @@ fn a_node_that_forgot_everything_is_the_same_node() {
 }
 
 #[test]
-fn a_new_address_is_the_same_node() {
+fn an_address_change_does_not_mark_a_node_down() {
     let mut net = Net::cluster(5, 6);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -91,16 +91,15 @@ fn a_new_address_is_the_same_node() {
     assert_eq!(downs.filter(|went| !went.2).count(), 0);
 }
 
-/// The whole swarm was carried to another network, where nobody is at an address
-/// that anybody knew.
+/// The entire swarm moves to another network, so every known address is wrong.
 #[test]
-fn all_under_new_addresses_know_each_other_at_once() {
+fn the_cluster_reconverges_after_all_addresses_change() {
     const BOARDS: usize = 6;
     for seed in 0..8 {
         let mut net = Net::cluster(seed, BOARDS);
         net.wait(10_000, Net::is_whole)
             .expect("they find each other");
-        // They compare what they know only now and then.
+        // Wait until digest comparisons have become infrequent.
         net.run(60_000);
         net.finds = true;
         let all: Vec<usize> = (0..BOARDS).collect();
@@ -112,7 +111,7 @@ fn all_under_new_addresses_know_each_other_at_once() {
             net.carry(n, addr(100 + n));
         }
         if is_dark {
-            // What they said of their new addresses was lost.
+            // The announcements of the new addresses are lost.
             net.run(3_000);
             net.cut.clear();
             for n in 1..BOARDS {
@@ -143,7 +142,7 @@ fn halves_heal() {
 }
 
 #[test]
-fn all_alone_for_a_while_they_find_each_other_again() {
+fn the_cluster_reconverges_after_all_nodes_were_isolated() {
     let mut net = Net::cluster(7, 5);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -158,7 +157,7 @@ fn all_alone_for_a_while_they_find_each_other_again() {
 }
 
 #[test]
-fn who_was_cut_off_buries_nobody_when_it_is_back() {
+fn a_returning_isolated_node_marks_no_other_member_down() {
     for seed in 0..10 {
         let mut net = Net::cluster(seed, 6);
         net.wait(10_000, Net::is_whole)
@@ -177,7 +176,7 @@ fn who_was_cut_off_buries_nobody_when_it_is_back() {
 }
 
 #[test]
-fn modest_loss_kills_nobody_for_long() {
+fn moderate_packet_loss_causes_only_brief_false_failures() {
     for seed in 0..4 {
         let mut net = Net::cluster(seed, 10);
         net.wait(10_000, Net::is_whole)
@@ -204,7 +203,7 @@ fn modest_loss_kills_nobody_for_long() {
 }
 
 #[test]
-fn a_node_that_stood_still_blames_nobody() {
+fn a_stalled_node_marks_no_peer_down() {
     let mut net = Net::cluster(9, 5);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -217,7 +216,7 @@ fn a_node_that_stood_still_blames_nobody() {
 }
 
 #[test]
-fn a_change_is_known_to_fifty_within_a_second() {
+fn a_change_reaches_fifty_nodes_despite_packet_loss() {
     for seed in 0..5 {
         let mut net = Net::cluster(seed, 50);
         net.wait(30_000, Net::is_whole)
@@ -236,7 +235,7 @@ fn a_change_is_known_to_fifty_within_a_second() {
 }
 
 #[test]
-fn one_change_among_many_tasks_is_told_alone() {
+fn one_change_among_many_tasks_is_sent_as_a_small_delta() {
     let mut net = Net::cluster(21, 5);
     net.act(0, |gossip, now| gossip.set_own(now, body(200)));
     net.run(10_000);
@@ -251,8 +250,8 @@ fn one_change_among_many_tasks_is_told_alone() {
     assert!(net.is_whole(), "it is all that they lacked");
 }
 
-/// From ten to a hundred and more there is nothing left that could grow; more
-/// would take a debug build minutes. `tests/bench gossip` goes to five hundred.
+/// Nothing grows any further between ten and a hundred nodes, and more would take minutes in a
+/// debug build. `tests/bench gossip` goes up to 500.
 #[test]
 fn idle_traffic_is_flat() {
     let five = idle_traffic(5);
@@ -273,12 +272,12 @@ fn an_idle_node_is_woken_only_to_probe() {
     net.run(PROBES as u64 * 750);
     for (board, before) in net.boards.iter().zip(before) {
         let woken = board.woken - before;
-        // And now and then to compare what it knows.
+        // Allow a few extra wake-ups for digest comparisons.
         assert!(woken <= PROBES + 8, "{woken} times");
     }
 }
 
-/// Bytes a second, a node, in both directions and with all headers.
+/// Returns the idle traffic per node in bytes per second, in both directions and including headers.
 fn idle_traffic(boards: usize) -> usize {
     const IDLE_MS: u64 = 20_000;
     let mut net = Net::cluster(11, boards);
@@ -298,7 +297,7 @@ fn idle_traffic(boards: usize) -> usize {
 }
 
 #[test]
-fn the_same_seed_says_the_same() {
+fn the_simulation_is_deterministic_for_a_seed() {
     let run = |seed| {
         let mut net = Net::cluster(seed, 8);
         (net.loss, net.duplicates, net.delay) = (100, 50, (1, 200));
@@ -315,7 +314,7 @@ fn the_same_seed_says_the_same() {
 }
 
 #[test]
-fn lies_are_dropped() {
+fn forged_and_malformed_input_is_dropped() {
     let mut net = Net::cluster(13, 4);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -324,7 +323,7 @@ fn lies_are_dropped() {
     other
         .wait(10_000, Net::is_whole)
         .expect("they find each other");
-    // What node 3 says in the name of node 2.
+    // Node 3 sends a record of node 2 with a forged epoch.
     let record = other
         .gossip(2)
         .record(&name(2))
@@ -335,13 +334,13 @@ fn lies_are_dropped() {
     let said = Say::News(vec![delta.clone()]).bytes();
     net.act(0, |gossip, now| gossip.message(now, &name(3), &said));
     assert_eq!(net.gossip(0).refused.count(Why::Record), 1);
-    // Its own record with another's name on it.
+    // Node 2's record, relabeled as that of node 3.
     delta = record.whole(&name(3));
     delta.stamp.epoch += 1 << 32;
     let said = Say::News(vec![delta]).bytes();
     net.act(0, |gossip, now| gossip.message(now, &name(3), &said));
     assert_eq!(net.gossip(0).refused.count(Why::Record), 2);
-    // A datagram of somebody else.
+    // A datagram whose source is not its sender.
     let mut swim = Swim::new(
         identity::Identity::stranger(&net.boards[2].contact),
         Random::new([9; 32]),
@@ -353,12 +352,12 @@ fn lies_are_dropped() {
     let (_, bytes) = swim.take().datagrams.remove(0);
     net.act(0, |gossip, now| gossip.datagram(now, &name(3), &bytes));
     assert_eq!(net.gossip(0).refused.count(Why::Forged), 1);
-    // Noise.
+    // Undecodable bytes.
     net.act(0, |gossip, now| gossip.datagram(now, &name(3), &[1, 2, 3]));
     net.act(0, |gossip, now| gossip.message(now, &name(3), &[77]));
     assert_eq!(net.gossip(0).refused.count(Why::Unreadable), 2);
     assert!(net.is_whole());
-    // That this node was somebody more often than can be counted.
+    // A claim of the maximum incarnation for this node must not cause an overflow.
     let mut claimed = net.gossip(0).swim.me().clone();
     claimed.incarnation = u64::MAX;
     let said = Say::Superseded(claimed).bytes();
@@ -370,7 +369,7 @@ fn lies_are_dropped() {
 }
 
 #[test]
-fn the_younger_twin_stands_down() {
+fn the_newer_of_two_clones_yields() {
     let mut net = Net::cluster(15, 5);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -388,7 +387,7 @@ fn the_younger_twin_stands_down() {
         .any(|board| board.cloned.contains(&name(2)));
     assert!(witness, "others see it, too");
     net.crash(twin);
-    // Until nothing is on its way there.
+    // Wait until no packet is in flight to the clone.
     net.run(100);
     net.boards.pop();
     net.places.remove(&addr(77));
@@ -397,7 +396,7 @@ fn the_younger_twin_stands_down() {
 }
 
 #[test]
-fn who_is_behind_a_router_hears_of_it_once_a_connection() {
+fn a_node_behind_nat_is_notified_once_per_connection() {
     let mut net = Net::cluster(18, 3);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -423,7 +422,7 @@ fn who_is_behind_a_router_hears_of_it_once_a_connection() {
 }
 
 #[test]
-fn a_removed_node_stays_away() {
+fn a_removed_node_is_not_readmitted() {
     let mut net = Net::cluster(16, 4);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
@@ -439,12 +438,12 @@ fn a_removed_node_stays_away() {
 }
 
 #[test]
-fn no_more_are_remembered_than_there_may_be() {
+fn the_number_of_remembered_contacts_is_bounded() {
     let mut net = Net::cluster(17, 2);
     net.wait(10_000, Net::is_whole)
         .expect("they find each other");
     net.act(0, |gossip, now| {
-        // What a liar made up over months, and what it goes on with.
+        // Fill the table as a malicious member could over months, then add one more.
         for n in 2..=NODES_MAX {
             let (node, addr) = (name(n), addr(7));
             gossip.contacts.insert(node.clone(), Contact { node, addr });
@@ -460,7 +459,7 @@ fn no_more_are_remembered_than_there_may_be() {
 }
 
 #[test]
-fn whatever_happens_they_agree_in_the_end() {
+fn the_cluster_converges_after_random_faults() {
     for seed in 20..30 {
         let mut net = Net::cluster(seed, 9);
         for _ in 0..30 {
@@ -498,7 +497,7 @@ fn whatever_happens_they_agree_in_the_end() {
         for n in 0..9 {
             if net.boards[n].gossip.is_none() {
                 net.start(n);
-                // Some manager is always known.
+                // A real node always knows some manager.
                 net.greet(n, (n + 1) % 9);
                 net.greet(n, (n + 2) % 9);
             }
@@ -515,7 +514,7 @@ fn whatever_happens_they_agree_in_the_end() {
 }
 
 #[test]
-fn a_body_survives_unknown_parts() {
+fn a_signed_record_round_trips_through_a_full_delta() {
     let record = Record::sign(
         &Seal(name(1)),
         &name(1),
@@ -533,7 +532,7 @@ fn a_body_survives_unknown_parts() {
 }
 
 #[test]
-fn a_link_that_a_record_does_not_name_is_unknown() {
+fn link_mtu_is_unknown_unless_the_record_has_it() {
     let read = |link_mtu| {
         let mut body = body(1);
         body.condition.link_mtu = link_mtu;
@@ -545,7 +544,7 @@ fn a_link_that_a_record_does_not_name_is_unknown() {
 }
 
 #[test]
-fn listeners_are_read_from_a_record_alone_and_with_the_rest() {
+fn listeners_decode_both_alone_and_with_the_body() {
     let mut body = body(1);
     let sign = |body: &Body| Record::sign(&Seal(name(1)), &name(1), Stamp::default(), body, &[]);
     assert!(sign(&body).listeners().is_empty());

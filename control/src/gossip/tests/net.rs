@@ -1,5 +1,5 @@
-//! A little network under virtual time: everything that can go wrong on the
-//! way between nodes, from one seed.
+//! A deterministic simulated network in virtual time, with loss, duplication, delay, partitions and
+//! stalls.
 
 use crate::gossip::{Body, Endpoint, Gossip, Keys};
 use crate::model::*;
@@ -8,11 +8,10 @@ use crate::wire::{Contact, DATAGRAM_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// What a packet costs beside what is in it: UDP's, IP's and QUIC's headers
-/// and tag, in bytes.
+/// Per-packet overhead in bytes: the IP, UDP and QUIC headers and the authentication tag.
 const OVERHEAD: usize = 60;
 
-/// A signature that only the name's owner makes, as far as tests go.
+/// Fake keys, whose signature is a hash of the node ID and the data.
 pub(super) struct Seal(pub NodeId);
 
 impl Keys for Seal {
@@ -50,22 +49,22 @@ struct Flying {
     packet: Packet,
 }
 
-/// A board on the net.
+/// A simulated node.
 pub(super) struct Board {
     pub contact: Contact,
     pub gossip: Option<Gossip>,
-    /// As its outputs said, which must be what it answers when asked.
+    /// The members that are up according to its outputs. Must match `Gossip::members`.
     pub up: BTreeSet<NodeId>,
     pub went: Vec<(Millis, NodeId, bool)>,
     pub twin: Option<crate::gossip::Twin>,
     pub cloned: Vec<NodeId>,
-    /// Whom it has sent anything to.
+    /// The addresses that it has sent packets to.
     pub partners: BTreeSet<SocketAddr>,
     pub sent: usize,
     pub received: usize,
-    /// Times that it was woken for what was due.
+    /// Number of timer wake-ups.
     pub woken: usize,
-    /// Stands still until then.
+    /// The node is frozen until this time.
     pub stalled: Millis,
     due: Option<Millis>,
 }
@@ -74,23 +73,23 @@ pub(super) struct Net {
     pub now: Millis,
     pub boards: Vec<Board>,
     pub chance: Random,
-    /// In thousandths.
+    /// Datagram loss rate, in thousandths.
     pub loss: usize,
     pub duplicates: usize,
-    /// In ms.
+    /// Minimum and maximum latency, in ms.
     pub delay: (u64, u64),
-    /// From, to.
+    /// Blocked links, as (sender, recipient).
     pub cut: BTreeSet<(usize, usize)>,
-    /// A node is reached wherever it is: connections last, and it is looked for on
-    /// the local link.
+    /// Delivers packets to a node even at an outdated address, as persistent connections and
+    /// discovery on the local link would.
     pub finds: bool,
-    /// Of everything sent.
+    /// A hash of everything that was sent.
     pub hash: u64,
     flying: BTreeMap<(Millis, u64), Flying>,
     pub(super) places: BTreeMap<SocketAddr, usize>,
     wakes: BTreeSet<(Millis, usize)>,
     count: u64,
-    /// When the last message of a pair arrives: messages keep their order.
+    /// The arrival time of the last message on each link, which keeps messages in order.
     lanes: BTreeMap<(usize, SocketAddr), Millis>,
 }
 
@@ -141,7 +140,7 @@ impl Net {
         }
     }
 
-    /// So many boards who all know the first, up and settled.
+    /// Starts `boards` nodes, each of which announces itself to the first.
     pub(super) fn cluster(seed: u8, boards: usize) -> Self {
         let mut net = Self::new(seed);
         for n in 0..boards {
@@ -175,7 +174,7 @@ impl Net {
         n
     }
 
-    /// Starts it with its key and without any memory.
+    /// Starts a node with its key and no other state.
     pub(super) fn start(&mut self, n: usize) {
         let mut seed = [0u8; 32];
         seed[..8].copy_from_slice(&self.chance.word().to_le_bytes());
@@ -204,7 +203,7 @@ impl Net {
         self.act(n, |gossip, now| gossip.announce(now, &contact));
     }
 
-    /// Two boards are connected, and see where the other is.
+    /// Connects two nodes, so that each learns the other's address.
     pub(super) fn link(&mut self, one: usize, other: usize) {
         for (n, to) in [(one, other), (other, one)] {
             let contact = self.boards[to].contact.clone();
@@ -223,7 +222,7 @@ impl Net {
         self.boards[n].gossip.as_ref().expect("it runs")
     }
 
-    /// Cuts these off from those, in both directions or in one.
+    /// Blocks traffic from `these` to `those`, and in the other direction unless `is_one_way`.
     pub(super) fn part(&mut self, these: &[usize], those: &[usize], is_one_way: bool) {
         for a in these {
             for b in those {
@@ -240,7 +239,7 @@ impl Net {
         self.run_until(end, |_| false);
     }
 
-    /// Until something holds; says after how many ms.
+    /// Runs until `holds` is true and returns the elapsed ms, or `None` after `most` ms.
     pub(super) fn wait(&mut self, most: u64, holds: impl Fn(&Self) -> bool) -> Option<u64> {
         let (start, end) = (self.now, self.now.plus(most));
         let mut look = start;
@@ -282,7 +281,7 @@ impl Net {
     }
 
     fn arrive(&mut self, flying: Flying) {
-        // A certificate is of a name; whoever is at the address must have it.
+        // Certificates name a node, so the host at the address must be the intended one.
         let is_meant = |to: &usize| {
             let board = &self.boards[*to];
             board.contact.node == flying.to.node && board.gossip.is_some()
@@ -310,7 +309,7 @@ impl Net {
         });
     }
 
-    /// Takes what came of it.
+    /// Collects a node's output and schedules its next wake-up.
     fn after(&mut self, n: usize) {
         let board = &mut self.boards[n];
         if let Some(due) = board.due.take() {
@@ -384,7 +383,8 @@ impl Net {
         }
     }
 
-    /// Everyone who runs knows everyone who runs, and what they say.
+    /// Returns true if every running node knows every other one, with its current address and
+    /// record.
     pub(super) fn is_whole(&self) -> bool {
         let alive: Vec<&Board> = self.boards.iter().filter(|b| b.gossip.is_some()).collect();
         alive.iter().all(|board| {
@@ -399,7 +399,7 @@ impl Net {
         })
     }
 
-    /// Everyone who runs takes `node` for up, or for down.
+    /// Returns true if all other running nodes consider `node` up (`is_up`) or down.
     pub(super) fn all_say(&self, node: &NodeId, is_up: bool) -> bool {
         let others = self
             .boards
@@ -410,7 +410,7 @@ impl Net {
             .all(|gossip| gossip.is_up(node) == is_up)
     }
 
-    /// What everyone knows, for people.
+    /// Formats every node's state for failure messages.
     pub(super) fn tell(&self) -> String {
         let boards = self.boards.iter().map(|board| {
             let Some(gossip) = &board.gossip else {
