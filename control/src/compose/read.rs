@@ -1,9 +1,8 @@
-//! YAML into nodes: anchors, merge keys and types resolved, hostile input
-//! bounded.
+//! Builds nodes from YAML events. Resolves anchors, merge keys and scalar types, and bounds the
+//! memory that hostile input can use.
 //!
-//! The parser tells events; what Docker's client makes of them is decided
-//! here: the first document counts, a key may stand only once, `<<` brings in
-//! what is not there yet, and of several merged mappings the first wins.
+//! The rules follow Docker's client: only the first document is read, duplicate keys are errors,
+//! `<<` adds only missing keys, and the first of several merged mappings wins.
 
 use super::node::{Entry, Merge, Node, Value};
 use super::problem::{Place, Problem};
@@ -11,12 +10,12 @@ use super::yaml::{self, CORE_TAG, Event, Kind};
 use super::{encoding, scalar};
 use std::collections::BTreeMap;
 
-/// Bytes of one stack file. The largest in public use have some 100 kB.
+/// Maximum size of a stack file. The largest public ones have about 100 kB.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// What one file may weigh once aliases are filled in, in values: an alias
-/// weighs what it brings, so that a few lines cannot become gigabytes.
+/// Maximum number of values in a file after alias expansion, so that a few lines cannot expand to
+/// gigabytes.
 const WEIGHT_MAX: usize = 200_000;
-/// Bytes of text that weigh as much as a value.
+/// Bytes of text that count as one value.
 const TEXT_PER_WEIGHT: usize = 32;
 
 /// Reads the first document of `text`, whose top must be a mapping. Also returns
@@ -56,7 +55,7 @@ struct Composer {
     events: std::vec::IntoIter<Event>,
     /// Each anchor's node and weight; `None` while the node is being read.
     anchors: BTreeMap<String, Option<(Node, usize)>>,
-    /// Of everything made so far.
+    /// Total weight of the nodes built so far.
     weight: usize,
 }
 
@@ -66,7 +65,7 @@ impl Composer {
         self.events.next().filter(|event| event.kind != Kind::End)
     }
 
-    /// The node that begins with `event`. The parser has bounded the depth.
+    /// Builds the node that starts with `event`. The parser has already bounded the depth.
     fn node(&mut self, event: Event) -> Result<Node, Problem> {
         let (place, tag) = (event.place, event.tag.as_deref());
         let before = self.weight;
@@ -90,7 +89,7 @@ impl Composer {
             value,
             merge: tag.map_or(Merge::Both, merge_of),
         };
-        // An anchor of the same name inside the node is the later one, and stays.
+        // If the node redefines this anchor inside itself, that later definition wins.
         let is_open = |anchor: &String| self.anchors.get(anchor).is_some_and(Option::is_none);
         if let Some(anchor) = event.anchor.filter(is_open) {
             let weight = self.weight - before;
@@ -117,7 +116,7 @@ impl Composer {
         Ok(known.map(|(node, _)| node.clone()).unwrap_or_default())
     }
 
-    /// Refuses what would weigh too much, before it is made.
+    /// Adds `more` to the weight and fails if it exceeds the limit. Call this before allocating.
     fn weigh(&mut self, more: usize, place: Place) -> Result<(), Problem> {
         self.weight += more;
         if self.weight > WEIGHT_MAX {
@@ -171,7 +170,7 @@ impl Composer {
     }
 }
 
-/// Adds what `merged` has and the mapping has not.
+/// Adds the entries of `merged` whose keys the mapping lacks.
 fn merge_into(
     entries: &mut Vec<Entry>,
     lines: &mut BTreeMap<String, usize>,
@@ -236,7 +235,7 @@ fn scalar_value(
     }
 }
 
-/// The last part of a tag: `reset` of `!reset`.
+/// Returns the last part of a tag: `reset` for `!reset`.
 fn tag_name(tag: &str) -> &str {
     tag.rsplit(['!', ':']).next().unwrap_or(tag)
 }

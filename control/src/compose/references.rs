@@ -1,4 +1,4 @@
-//! Secrets and configs as a service names them: a word, or the long form.
+//! A service's references to secrets and configs: a name, or the long syntax.
 
 use super::node::{Node, Value};
 use super::part::{Dropped, Part, lay_over_by_key, record};
@@ -6,7 +6,7 @@ use super::problem::Problem;
 use super::value::Scalar;
 
 record! {
-    /// A file of a task whose content the cluster keeps.
+    /// A secret or config that is mounted as a file in a task.
     pub struct Reference {
         /// The name under the stack's `secrets` or `configs`.
         source: String = "source",
@@ -17,7 +17,7 @@ record! {
     }
 }
 
-/// Rights of a file: `0440`, in quotes too.
+/// A file mode such as `0440`, quoted or not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mode(pub u32);
 
@@ -41,7 +41,7 @@ impl Part for Mode {
     }
 }
 
-/// All of a service.
+/// All secret references, or all config references, of a service.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct References(pub Vec<Reference>);
 
@@ -61,7 +61,7 @@ impl Part for References {
         items.map(reference).collect::<Result<_, _>>().map(Self)
     }
 
-    /// A later file's reference takes the place of the one to the same thing.
+    /// A later file's reference replaces the one with the same source.
     fn lay_over(&mut self, over: Self) {
         lay_over_by_key(&mut self.0, over.0, |reference| reference.source.clone());
     }

@@ -1,23 +1,21 @@
-//! `!reset` and `!override`: what a file has of others forgotten before it is
-//! laid over them.
+//! Implements the `!reset` and `!override` tags.
 //!
-//! Both tags are found when a file is read, and kept as the names that lead to
-//! them. What stands there in the files before, and in services that the file's
-//! own extend, is gone when the merging begins, which so needs to know neither.
+//! The paths of tagged values are collected when a file is read. Before merging, the values at
+//! those paths are removed from earlier files and from extended services, so the merge itself need
+//! not handle the tags.
 
 use super::beyond;
 use super::node::{Merge, Node, Value};
 use super::problem::Problem;
 
-/// The names that lead to a value, from the top of a file.
+/// The keys from the top of a file to a value.
 pub(super) type Path = Vec<String>;
 
-/// Takes what `!reset` clears out of the tree, and says where files before this
-/// one lose what they have.
+/// Removes `!reset` entries from the tree. Returns the paths to clear in earlier files.
 pub(super) fn take(top: &mut Node) -> Result<Vec<Path>, Problem> {
     let mut found = Vec::new();
     walk(top, &mut Path::new(), &mut found)?;
-    // An earlier file's word may have become labels.
+    // The key may have been translated to labels in an earlier file; clear those too.
     let mut labels: Vec<Path> = Vec::new();
     for path in &found {
         let (service, word) = path.split_at(path.len().min(2));
@@ -48,7 +46,7 @@ fn walk(node: &mut Node, path: &mut Path, found: &mut Vec<Path>) -> Result<(), P
     Ok(())
 }
 
-/// Items of lists have no names by which others could be found.
+/// Rejects the tags inside lists, whose items have no key to match in other files.
 fn plain(node: &Node) -> Result<(), Problem> {
     node.merges()?;
     match &node.value {

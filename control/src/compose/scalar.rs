@@ -1,13 +1,13 @@
-//! What a bare word of YAML is: a number, a truth value, nothing, or a text;
-//! and how Docker's client writes it when it becomes a text.
+//! Determines the type of a plain YAML scalar (number, boolean, null or string), and formats
+//! scalars as Docker's client does.
 //!
-//! The rules are those of the YAML library that Docker's client reads stack
-//! files with: mostly YAML 1.2, with the octal numbers of 1.1.
+//! The rules are those of the YAML library in Docker's client: mostly YAML 1.2, with the octal
+//! numbers of 1.1.
 
 use super::node::Value;
 use chrono::NaiveDate;
 
-/// The value of a bare word.
+/// Returns the typed value of an unquoted scalar.
 pub(super) fn typed(word: &str) -> Value {
     match word {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
@@ -32,7 +32,7 @@ pub(super) fn typed(word: &str) -> Value {
         .unwrap_or_else(|| Value::text(word))
 }
 
-/// Decimal, `0x`, `0b`, `0o` or, as in C, octal after a bare zero.
+/// Parses a decimal, `0x`, `0b` or `0o` integer. As in C, a leading zero means octal.
 fn integer(word: &str) -> Option<i128> {
     let (sign, digits) = match word.as_bytes().first()? {
         b'-' => (-1, &word[1..]),
@@ -61,8 +61,8 @@ fn float(word: &str) -> Option<f64> {
     number.is_finite().then_some(number)
 }
 
-/// A date, or a date and a time: YAML 1.1 has a type for them. Here they stay
-/// texts, but are quoted when written, as others would take them for dates.
+/// Returns true for a YAML 1.1 timestamp. These stay strings here, but are quoted in the output,
+/// because other parsers would read them as dates.
 fn is_date(word: &str) -> bool {
     let (date, time) = match word.find(['T', 't', ' ']) {
         Some(at) => (&word[..at], Some((&word[at..=at], &word[at + 1..]))),
@@ -82,7 +82,7 @@ fn is_date(word: &str) -> bool {
     is_day && time.is_none_or(|(separator, time)| is_time(time, separator != " "))
 }
 
-/// `15:4:5.9`, and a zone where there must be one.
+/// Returns true for a time such as `15:4:5.9`. With `has_zone`, it must end in a time zone.
 fn is_time(time: &str, has_zone: bool) -> bool {
     let clock = match time.find(['Z', '+', '-']).filter(|_| has_zone) {
         Some(at) => {
@@ -109,7 +109,7 @@ fn is_time(time: &str, has_zone: bool) -> bool {
         && !h.contains('.') && !m.contains('.'))
 }
 
-/// Whether a text needs quotes to stay one, here and for readers of YAML 1.1.
+/// Returns true if a string needs quotes to be read back as a string, here or by YAML 1.1 parsers.
 pub(super) fn needs_quotes(text: &str) -> bool {
     const TRUTHS: &[&str] = &["y", "yes", "on", "n", "no", "off"];
     let is_truth = TRUTHS.iter().any(|truth| {
@@ -119,7 +119,7 @@ pub(super) fn needs_quotes(text: &str) -> bool {
     is_truth || !matches!(typed(text), Value::Text(_)) || is_date(text) || is_base_60(text)
 }
 
-/// `22:22` was a number once: 1342.
+/// Returns true for a YAML 1.1 base 60 number, such as `22:22` (1342).
 fn is_base_60(text: &str) -> bool {
     let number = text.strip_prefix(['+', '-']).unwrap_or(text);
     let mut parts = number.split(':');
@@ -141,7 +141,7 @@ fn is_base_60(text: &str) -> bool {
         && is_number(fraction)
 }
 
-/// A scalar as a text; none for lists, mappings and nothing.
+/// Formats a scalar as text. Returns `None` for lists, mappings and null.
 pub(super) fn shown(value: &Value) -> Option<String> {
     match value {
         Value::Bool(is) => Some(is.to_string()),
@@ -152,8 +152,8 @@ pub(super) fn shown(value: &Value) -> Option<String> {
     }
 }
 
-/// The shortest digits that mean the number; from a million on, and below a
-/// ten-thousandth, with an exponent of two digits: `1.5e+06`.
+/// Formats a float as Go does: the shortest exact digits, with a two-digit exponent (`1.5e+06`)
+/// from 1e6 up and below 1e-4.
 pub(super) fn float_text(number: f64) -> String {
     if !number.is_finite() {
         return match number {
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_have_the_types_that_docker_gives_them() {
+    fn plain_scalars_get_the_same_types_as_in_docker() {
         for (word, value) in [
             ("yes", Value::text("yes")),
             ("True", Value::Bool(true)),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_become_texts_as_go_writes_them() {
+    fn floats_are_formatted_as_in_go() {
         for (number, text) in [
             (1.1, "1.1"),
             (100_000.0, "100000"),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_others_would_misread_are_quoted() {
+    fn strings_that_yaml_parsers_would_misread_are_quoted() {
         for text in [
             "",
             "yes",

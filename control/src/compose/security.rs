@@ -1,34 +1,33 @@
-//! `security_opt`: what tasks may do to the system, in the words of
-//! `run --security-opt`.
+//! Parses `security_opt`, which has the syntax of `run --security-opt`.
 
 use super::node::{Node, Value};
 use super::part::{Dropped, Part};
 use super::problem::Problem;
 use super::settle::absolute;
 
-/// One option, as `no-new-privileges` or `seccomp=profile.json`.
+/// One option, such as `no-new-privileges` or `seccomp=profile.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityOption {
-    /// As it stands in the stack file.
+    /// The option as written in the stack file.
     pub text: String,
-    /// What the file says that it names.
+    /// The contents of the seccomp profile file that the option names.
     pub(super) profile: Option<String>,
 }
 
 impl SecurityOption {
-    /// Has the text say what its file does, for a stack that goes elsewhere.
+    /// Replaces the profile's path with its contents, for a stack that is used on another machine.
     pub fn take_in_file(&mut self) {
         if let Some(profile) = self.profile.take() {
             self.text = format!("seccomp={profile}");
         }
     }
 
-    /// Name and value.
+    /// Returns the option's name and value.
     pub(super) fn parts(&self) -> (&str, &str) {
         parts(&self.text)
     }
 
-    /// The file that it names: a profile, unless that stands here itself.
+    /// Returns the path of the seccomp profile, unless the profile is built in or inline.
     pub(super) fn file(&self) -> Option<&str> {
         match self.parts() {
             ("seccomp", "" | "builtin" | "default" | "unconfined") => None,
@@ -37,7 +36,7 @@ impl SecurityOption {
         }
     }
 
-    /// Has its file be found from anywhere.
+    /// Makes the profile's path absolute, relative to `folder`.
     pub(super) fn start_from(&mut self, folder: &str) {
         if let Some(path) = self.file() {
             self.text = format!("seccomp={}", absolute(folder, path));
@@ -45,13 +44,13 @@ impl SecurityOption {
     }
 }
 
-/// Older files have `:` for `=`.
+/// Splits an option at `=`, or at `:` as in older files.
 fn parts(text: &str) -> (&str, &str) {
     text.split_once(['=', ':']).unwrap_or((text, ""))
 }
 
-/// Whether tasks get all that a service's options ask for. No board sets labels
-/// of AppArmor or SELinux, so who wants none has that.
+/// Returns true if all of a service's options take effect. Nodes never apply AppArmor or SELinux
+/// labels, so options that disable them count as effective.
 pub(super) fn is_heeded(options: &Node) -> bool {
     let is_heeded = |option: &Node| match &option.value {
         Value::Text(text) => matches!(

@@ -1,5 +1,4 @@
-//! Which services of a file there are: those of active profiles, with what they
-//! take over from others, of the file or of another one.
+//! Selects the services of active profiles and resolves `extends`, within a file and across files.
 
 use super::model::{Service, Stack};
 use super::node::{Entry, Merge, Node, Value};
@@ -9,23 +8,23 @@ use super::replace::Path;
 use super::settle;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Services of files that others extend, whole, by the file's absolute path.
+/// The resolved services of `extends` files, by absolute file path.
 pub(super) type Bases = BTreeMap<String, BTreeMap<String, Service>>;
 
-/// Services in one chain of `extends`.
+/// Maximum number of services in one chain of `extends`.
 const CHAIN_MAX: usize = 1_000;
-/// What `extends` may copy within one file, in bytes as [`size_of_service`] counts.
+/// Maximum bytes that `extends` may copy within one file, as estimated by [`size_of_service`].
 const COPIED_BYTES_MAX: usize = 64 << 20;
 
-/// What the services of a file say of that, by name.
+/// The `profiles` and `extends` settings of a file's services, by service name.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     profiles: BTreeMap<String, Vec<String>>,
-    /// What one extends.
+    /// The base of each service that has `extends`.
     bases: BTreeMap<String, (Place, Base)>,
-    /// Where the file, and nothing that is merged with it, counts.
+    /// The paths tagged `!reset` or `!override`, at which earlier values are discarded.
     pub(super) replaced: Vec<Path>,
-    /// What the stack has not, by [`left_out`].
+    /// The services to omit, as computed by [`left_out`].
     pub(super) left_out: BTreeSet<String>,
 }
 
@@ -33,12 +32,12 @@ pub(super) struct Selection {
 #[derive(Debug)]
 pub(super) struct Base {
     service: String,
-    /// Where it is, and where that is said; `None`: in the same file.
+    /// The position of the reference and the file's path. `None` means the same file.
     pub(super) file: Option<(Place, String)>,
 }
 
 impl Selection {
-    /// Takes it out of the services.
+    /// Removes `profiles` and `extends` from the services and returns them.
     pub(super) fn take(services: &mut [Entry]) -> Result<Self, Problem> {
         let mut selection = Self::default();
         for service in services {
@@ -73,7 +72,7 @@ impl Selection {
         Ok(selection)
     }
 
-    /// Forgets what an earlier file says of profiles where this one replaces it.
+    /// Clears an earlier file's profiles where this file resets or overrides them.
     pub(super) fn replace_profiles(&self, earlier: &mut Self) {
         earlier.profiles.retain(|service, _| {
             let path = profiles_of(service);
@@ -82,8 +81,8 @@ impl Selection {
         });
     }
 
-    /// Makes the file's services whole, and leaves those that there are. `folder`
-    /// is where the file's paths start.
+    /// Resolves `extends` in the file's services, then removes the inactive ones. `folder` is the
+    /// base directory for the file's paths.
     pub(super) fn apply(
         self,
         stack: &mut Stack,
@@ -186,8 +185,8 @@ fn size_of_service(service: &Service) -> usize {
     format!("{service:?}").len()
 }
 
-/// The services of no active profile, by all that the files of a stack say of them.
-/// `active` are profiles; `*` is all of them.
+/// Returns the services that are in no active profile, considering all files. `active` is a
+/// comma-separated list of profiles, where `*` means all.
 pub(super) fn left_out<'a>(
     files: impl Iterator<Item = &'a Selection>,
     active: &str,
@@ -204,7 +203,7 @@ pub(super) fn left_out<'a>(
     profiles.into_keys().cloned().collect()
 }
 
-/// The names that lead to what a service says of profiles.
+/// Returns the path of a service's `profiles` key.
 fn profiles_of(service: &str) -> Path {
     ["services", service, "profiles"].map(str::to_owned).into()
 }
@@ -214,7 +213,7 @@ fn texts(node: &Node) -> Result<Vec<String>, Problem> {
     node.items()?.iter().map(text).collect()
 }
 
-/// Where services are found that others extend.
+/// The services that `extends` can refer to.
 struct Known<'a> {
     own: &'a BTreeMap<String, Service>,
     bases: &'a Bases,
@@ -225,7 +224,7 @@ struct Known<'a> {
 }
 
 impl Base {
-    /// `extends: base`, or `extends: {service: base, file: common.yml}`.
+    /// Parses `extends: base` or `extends: {service: base, file: common.yml}`.
     pub(super) fn read(node: &Node) -> Result<Self, Problem> {
         let Value::Map(entries) = &node.value else {
             let service = node.text()?.to_owned();

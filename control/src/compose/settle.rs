@@ -1,5 +1,5 @@
-//! What only the whole file and its surroundings tell: names of things that are
-//! there already, absolute paths, the values of variables.
+//! Resolves the values that depend on the whole file or its environment: names of external objects,
+//! absolute paths and environment variables.
 
 use super::model::{Content, Service, Stack};
 use super::node::Node;
@@ -9,11 +9,10 @@ use super::value::{EnvFile, External, Scalar};
 use super::{Layer, Remarks, Surroundings, dotenv, encoding, envfile};
 use std::collections::BTreeMap;
 
-/// What a file without a version has.
+/// The version of a file that specifies none.
 const VERSION: &str = "3.13";
 
-/// Gives all files the version of those that state one. Files of different
-/// versions do not go together, as for Docker's client.
+/// Sets the same version on all files. Different versions are an error, as in Docker's client.
 pub(super) fn version(files: &mut [Layer], sources: &[(String, Node)]) -> Result<(), Problem> {
     let mut stated: Option<String> = None;
     for (Layer { name, stack, .. }, (_, top)) in files.iter_mut().zip(sources) {
@@ -22,8 +21,7 @@ pub(super) fn version(files: &mut [Layer], sources: &[(String, Node)]) -> Result
         let known = match version.as_str() {
             "" => continue,
             "3" => VERSION.to_owned(),
-            // The second version's words are understood, and printed as the
-            // third's.
+            // Version 2 files are accepted and printed as version 3.
             text if text == "2" || text.starts_with("2.") => VERSION.to_owned(),
             text if is_third(text) => version,
             _ => {
@@ -58,7 +56,7 @@ fn is_third(version: &str) -> bool {
     minor.is_some_and(|minor| minor <= 13)
 }
 
-/// Settles what one file says of itself.
+/// Resolves the names, paths and variables of one file.
 pub(super) fn file(
     stack: &mut Stack,
     surroundings: &Surroundings,
@@ -130,7 +128,7 @@ impl<'a> Thing<'a> {
             .within(format!("{}s", self.kind))
     }
 
-    /// Finds the name of what is there already.
+    /// Resolves the name of an external object.
     fn settle(
         &self,
         external: &mut External,
@@ -161,7 +159,7 @@ impl<'a> Thing<'a> {
         Ok(())
     }
 
-    /// What is there already is not made, so nothing can be said of how.
+    /// Rejects a creation option on an external object, which is never created.
     fn refuse(&self, word: &str, is_there: bool) -> Result<(), Problem> {
         if is_there {
             let kind = self.kind;
@@ -173,15 +171,14 @@ impl<'a> Thing<'a> {
         Ok(())
     }
 
-    /// Docker's client keeps the extensions of what is there already, and loses
-    /// the others.
+    /// Drops `x-` fields unless the object is external, as Docker's client does.
     fn keep(&self, external: &External, extensions: &mut Extensions) {
         if !external.is_external {
             *extensions = Extensions::default();
         }
     }
 
-    /// A file's path is made absolute; there may be only one source.
+    /// Checks that a secret or config has at most one source, and makes its file path absolute.
     fn settle_source(&self, content: &mut Content, folder: &str) -> Result<(), Problem> {
         let sources = [
             ("file", &content.file),
@@ -204,7 +201,7 @@ impl<'a> Thing<'a> {
     }
 }
 
-/// Makes the paths of binds absolute.
+/// Makes the sources of bind mounts absolute.
 fn mounts(
     service: &mut Service,
     surroundings: &Surroundings,
@@ -233,7 +230,7 @@ fn mounts(
     Ok(())
 }
 
-/// `C:\x`, `\\server\share`: a node may be what the client is not.
+/// Returns true for `C:\x` and `\\server\share`. A node may run a different OS than the client.
 fn is_absolute_elsewhere(path: &str) -> bool {
     let is_slash = |c: char| c == '/' || c == '\\';
     let mut letters = path.chars();
@@ -253,7 +250,7 @@ pub(super) fn in_home(path: &str, surroundings: &Surroundings) -> String {
     }
 }
 
-/// `path`, seen from `folder`; an absolute one stays as it is written.
+/// Resolves `path` relative to `folder`. An absolute path is returned unchanged.
 pub(super) fn absolute(folder: &str, path: &str) -> String {
     if path.starts_with('/') {
         return path.to_owned();
@@ -271,10 +268,10 @@ pub(super) fn absolute(folder: &str, path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// Texts by path, or why there is none.
+/// The contents of each file, or its read error, by path.
 type Read = BTreeMap<String, Result<String, String>>;
 
-/// Takes in what the files say that the service names.
+/// Applies the contents of the env, label and seccomp files that the service names.
 pub(super) fn named_files(
     service: &mut Service,
     surroundings: &Surroundings,
@@ -297,8 +294,8 @@ fn text_of<'a>(path: &str, place: Place, read: &'a Read) -> Result<&'a str, Prob
     Err(Problem::new(place, format!("open {path}: {why}")))
 }
 
-/// Lays the service's own variables over those of its files. One without a
-/// value has the client's.
+/// Merges the service's `environment` over its env files. A variable with a missing or empty value
+/// gets the client's.
 fn environment(
     service: &mut Service,
     surroundings: &Surroundings,
@@ -332,8 +329,8 @@ fn environment(
     Ok(())
 }
 
-/// Lays the containers' own labels over those of the files, which then are named
-/// no more: Docker's client would refuse them. Compose reads them as a `.env`.
+/// Merges the container labels over those of the label files, which are parsed like `.env`, as in
+/// Compose. Clears `label_file`, because Docker's client would reject it.
 fn labels(
     service: &mut Service,
     surroundings: &Surroundings,
@@ -358,7 +355,7 @@ fn labels(
     Ok(())
 }
 
-/// Keeps seccomp's profiles beside their files' names.
+/// Stores each seccomp profile file's contents in its option.
 fn rights(service: &mut Service, surroundings: &Surroundings, read: &Read) -> Result<(), Problem> {
     for (number, option) in service.security_opt.iter_mut().enumerate() {
         let Some(path) = option.file() else {

@@ -1,10 +1,10 @@
-//! A command line in words, as a shell splits it: quotes, backslashes and
-//! comments, and nothing else.
+//! Splits a command line into arguments as a shell does. Handles only quotes, backslashes and
+//! comments.
 
-/// The words of `line`, or what is wrong with it.
+/// Splits `line` into arguments. Fails on an unclosed quote or a trailing backslash.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
-    // The word that is being read; quotes make one of nothing.
+    // The current argument. Empty quotes give an empty argument, hence the `Option`.
     let mut word: Option<String> = None;
     let mut rest = line.chars();
     while let Some(c) = rest.next() {
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_becomes_words_as_in_a_shell() {
+    fn a_command_line_is_split_as_in_a_shell() {
         let words = |line| split(line).map_err(|_| ());
         let of = |words: &[&str]| Ok(words.iter().map(|w| (*w).to_owned()).collect());
         assert_eq!(

@@ -1,11 +1,10 @@
-//! The address that a stack file gives a service on a network.
+//! Fixed addresses of services (`ipv4_address` and `ipv6_address`).
 //!
-//! Docker's client reads `ipv4_address` and `ipv6_address`, and tells no engine
-//! of them. Files that name one and run there are to run here, too: an address
-//! that the service cannot have is passed over as it is there.
+//! Docker's client parses these fields but never sends them to the engine. Files that work with
+//! Docker must work here too, so an address that cannot be assigned is ignored.
 //!
-//! Invariant: what is asked for lies outside of the range from which the cluster
-//! gives addresses by itself, or somebody else could have it first.
+//! Invariant: a requested address lies outside the cluster's automatic allocation range. Otherwise
+//! another task could take it first.
 
 use super::super::model::{Attachment, Deploy, Network, Service, Stack};
 use crate::model::ADDRESS_OPTION;
@@ -13,11 +12,11 @@ use crate::subnet::Subnet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// By how many bits more than its subnet's a range is described at most.
+/// Maximum number of bits by which a generated range's prefix is longer than its subnet's.
 const NARROWER_MAX: u32 = 4;
 
-/// The stack's networks, those on which services ask for addresses with a range
-/// that leaves them out. None that must be there already: its range is its own.
+/// Returns the stack's networks. Subnets with requested addresses and no `ip_range` get a range
+/// that excludes those addresses. External networks keep their own range.
 pub(super) fn networks(stack: &Stack) -> BTreeMap<String, Network> {
     let mut networks = stack.networks.clone();
     for (name, network) in &mut networks {
@@ -45,7 +44,7 @@ pub(super) fn networks(stack: &Stack) -> BTreeMap<String, Network> {
     networks
 }
 
-/// What a service of one task at a time asks for on a network.
+/// Returns the addresses that a service requests on a network, if it runs only one task at a time.
 fn asked(service: &Service, network: &str) -> Option<Vec<IpAddr>> {
     let attachment = service.networks.0.get(network)?.as_ref()?;
     is_one(&service.deploy).then(|| {
@@ -66,7 +65,8 @@ fn is_one(deploy: &Deploy) -> bool {
         && !matches!(&deploy.update_config, Some(update) if update.order == "start-first")
 }
 
-/// The widest block of a subnet with none of these addresses, the last of them.
+/// Returns the largest block of a subnet that contains none of `asked`. Of equal blocks, returns
+/// the last.
 fn apart(subnet: Subnet, asked: &[IpAddr]) -> Option<Subnet> {
     (1..=NARROWER_MAX).find_map(|narrower| {
         let first = Subnet::new(subnet.base(), subnet.bits() + narrower)?;
@@ -78,8 +78,8 @@ fn apart(subnet: Subnet, asked: &[IpAddr]) -> Option<Subnet> {
     })
 }
 
-/// What to say of addresses on networks that must be there already: whether
-/// somebody else may get one first, only the operator knows.
+/// Returns warnings for fixed addresses on external networks. They are ignored, because only the
+/// operator knows whether the address could be allocated to another task.
 pub(in crate::compose) fn passed_over(stack: &Stack) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, service) in &stack.services {
@@ -102,8 +102,8 @@ pub(in crate::compose) fn passed_over(stack: &Stack) -> Vec<String> {
     warnings
 }
 
-/// What [`ADDRESS_OPTION`] is to say; `None`: the service has no
-/// address of its choice on this network.
+/// Returns the value for [`ADDRESS_OPTION`], or `None` if the service gets no fixed address on this
+/// network.
 pub(super) fn fixed(
     attachment: &Attachment,
     network: Option<&Network>,

@@ -1,4 +1,4 @@
-//! The container of a service's tasks.
+//! Builds a service's container spec.
 
 use super::super::model::{Content, Healthcheck, Service};
 use super::super::problem::Problem;
@@ -66,9 +66,8 @@ impl Named<'_> {
         })
     }
 
-    /// Where Windows finds the container's account: boards have no use for it, but
-    /// the service has it as from Docker's client. A config is named here, until its
-    /// id is filled in.
+    /// Builds the Windows credential spec. Nodes do not use it, but the service gets it as with
+    /// Docker's client. A config is referenced by name until its ID is filled in.
     fn credentials(&self, service: &Service) -> Result<Option<CredentialSpec>, Problem> {
         let spec = &service.credential_spec;
         let sources = [
@@ -100,7 +99,8 @@ impl Named<'_> {
         }))
     }
 
-    /// The configs that tasks read, and without a file the one that has the account.
+    /// Returns the config references: those mounted as files, plus the credential spec's config,
+    /// which has no file.
     fn configs(
         &self,
         service: &Service,
@@ -119,8 +119,8 @@ impl Named<'_> {
         Ok(configs)
     }
 
-    /// The files that a service has of one kind, and the names of what is in
-    /// them, in the names' order: another order in the file is no change.
+    /// Returns the name and target file of each of a service's secrets or configs. They are sorted
+    /// by name, so that reordering the stack file does not change the spec.
     fn files(
         &self,
         kind: &str,
@@ -175,7 +175,7 @@ fn config_reference((config_name, file): (String, FileTarget)) -> ConfigReferenc
     }
 }
 
-/// `NAME=VALUE`, sorted; a name alone takes the image's variable away.
+/// Returns sorted `NAME=VALUE` entries. A bare name unsets the image's variable.
 fn environment(service: &Service) -> Vec<String> {
     let pairs = service.environment.0.iter();
     let mut pairs: Vec<String> = pairs
@@ -188,7 +188,7 @@ fn environment(service: &Service) -> Vec<String> {
     pairs
 }
 
-/// `name:address` as a line of /etc/hosts.
+/// Converts `name:address` to a line of /etc/hosts.
 fn hosts_line(host: &str) -> Option<String> {
     let (name, address) = host.split_once(':')?;
     Some(format!("{address} {name}"))
@@ -212,7 +212,7 @@ fn ulimits(service: &Service) -> Vec<Ulimit> {
     service.ulimits.iter().map(ulimit).collect()
 }
 
-/// What tasks may do to the system. Docker's client passes it over.
+/// Converts `security_opt` to privileges. Docker's client ignores this field.
 fn privileges(options: &[SecurityOption]) -> Result<Privileges, Problem> {
     let mut made = Privileges::default();
     for (number, option) in options.iter().enumerate() {
@@ -238,7 +238,7 @@ fn privileges(options: &[SecurityOption]) -> Result<Privileges, Problem> {
             }
             ("seccomp", value) => {
                 let profile = option.profile.as_deref().unwrap_or(value);
-                // Else each task would find that out by itself.
+                // Validate now; otherwise every task would fail at its start.
                 serde_json::from_str::<BTreeMap<String, IgnoredAny>>(profile)
                     .map_err(|e| wrong(format!("has a seccomp profile that is no JSON: {e}")))?;
                 made.seccomp = Some(SeccompOpts {
@@ -274,8 +274,8 @@ fn healthcheck(check: &Healthcheck) -> Result<HealthConfig, Problem> {
     })
 }
 
-/// What is added and dropped in the kernel's names, sorted; what is both is
-/// added, and `ALL` is all.
+/// Returns the added and dropped capabilities as sorted `CAP_*` names. One that is in both lists is
+/// added. `ALL` replaces the rest of its list.
 fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let named = |names: &[String]| -> BTreeSet<String> {
         let name = |name: &String| {

@@ -1,9 +1,7 @@
-//! From a stack to what the cluster is asked for: networks and services, field
-//! for field as Docker's client makes them.
+//! Converts a stack to network and service specs, with the same fields as Docker's client.
 //!
-//! Everything gets the name `STACK_NAME`, unless it has one of its own, and the
-//! label by which the stack is found again. Secrets and configs are referred to
-//! by name; whoever knows their ids fills them in.
+//! Each object is named `STACK_NAME` unless it has an explicit name, and gets the label that
+//! identifies the stack. Secrets and configs are referenced by name; the caller fills in their IDs.
 
 mod address;
 mod container;
@@ -23,19 +21,19 @@ pub use crate::model::STACK_LABEL as NAMESPACE_LABEL;
 pub(super) use address::passed_over;
 pub(super) use shared::discarded;
 
-/// The label of a service: its image as the file names it.
+/// Service label that holds the image as named in the stack file.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// The network of services that name none.
 const DEFAULT_NETWORK: &str = "default";
 
-/// What a stack asks for.
+/// The objects to create for a stack.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Specs {
-    /// Networks that some service is on, but for those that must be there.
+    /// The non-external networks that at least one service uses.
     pub networks: Vec<NetworkSpec>,
-    /// Names of networks that must be there already.
+    /// Names of the networks that must already exist.
     pub external_networks: Vec<String>,
-    /// Secrets and configs, but for those that must be there.
+    /// The non-external secrets and configs.
     pub files: Vec<NewFile>,
     pub services: Vec<ServiceSpec>,
 }
@@ -45,7 +43,7 @@ pub struct Specs {
 pub struct NewFile {
     pub kind: FileKind,
     pub spec: FileSpec,
-    /// The file whose bytes are its content; `None`: the spec has it already.
+    /// The file to read the data from. `None` if the spec already contains it.
     pub path: Option<String>,
 }
 
@@ -53,12 +51,12 @@ pub struct NewFile {
 struct Named<'a> {
     name: &'a str,
     stack: &'a Stack,
-    /// Services of no active profile.
+    /// Services that are in no active profile.
     left_out: &'a BTreeSet<String>,
 }
 
-/// Makes the specs of a stack that is deployed as `name`, without the services
-/// that are left out.
+/// Builds the specs for deploying a stack as `name`. `left_out` has the services in no active
+/// profile.
 pub(super) fn specs(
     stack: &Stack,
     left_out: &BTreeSet<String>,
@@ -116,12 +114,12 @@ pub(super) fn specs(
     Ok(specs)
 }
 
-/// A problem whose place is found by its path.
+/// Returns an error whose position is found later from its path.
 fn wrong(what: impl Into<String>) -> Problem {
     Problem::new(Place::default(), what)
 }
 
-/// A service names something that the stack has not.
+/// Returns the error for a reference to an object that the stack does not define.
 fn undefined<'a>(kind: &str, name: &str, known: impl Iterator<Item = &'a String>) -> Problem {
     let hint = match nearest(name, known.map(String::as_str)) {
         Some(known) => format!("did you mean {known}?"),
@@ -130,7 +128,8 @@ fn undefined<'a>(kind: &str, name: &str, known: impl Iterator<Item = &'a String>
     wrong(format!("undefined {kind} {name:?}: {hint}"))
 }
 
-/// Docker's client leaves these out, for the API has no fields for them.
+/// Converts `privileged` and `devices` to labels. Docker's client drops them, because the API has
+/// no such fields.
 fn hardware(service: &Service, labels: &mut Labels) -> Result<(), Problem> {
     if service.privileged {
         labels.insert(model::PRIVILEGED_LABEL.to_owned(), "true".to_owned());
@@ -148,7 +147,8 @@ fn hardware(service: &Service, labels: &mut Labels) -> Result<(), Problem> {
 }
 
 impl Named<'_> {
-    /// What a thing is called in the cluster.
+    /// Returns an object's name in the cluster: `own` if set, otherwise `name` with the stack's
+    /// prefix.
     fn scoped(&self, name: &str, own: &str) -> String {
         match own {
             "" => format!("{}_{name}", self.name),
@@ -253,7 +253,7 @@ impl Named<'_> {
         })
     }
 
-    /// Who waits for a service that is not there never starts.
+    /// Checks that required dependencies exist. Otherwise the service would never start.
     fn check_awaited(&self, name: &str, service: &Service) -> Result<(), Problem> {
         let known = &self.stack.services;
         for (of, _) in beyond::awaited(&service.depends_on.0) {
@@ -272,13 +272,13 @@ impl Named<'_> {
         Ok(())
     }
 
-    /// The networks of a service, on which it is known by its short name too.
+    /// Returns a service's network attachments, with its short name as an alias.
     fn attachments(
         &self,
         service_name: &str,
         service: &Service,
     ) -> Result<Vec<NetworkAttachmentConfig>, Problem> {
-        /// Networks that every node has, without names for who is on them.
+        /// Networks that every node has. They do not support aliases.
         const PREDEFINED: &[&str] = &["default", "bridge", "host", "none"];
         if shared::is_on_host(service) {
             return Ok(vec![NetworkAttachmentConfig {

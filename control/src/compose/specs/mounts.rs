@@ -1,4 +1,4 @@
-//! The mounts of a service's tasks.
+//! Builds a service's mount specs.
 
 use super::super::mounts::Mount;
 use super::super::problem::Problem;
@@ -7,7 +7,7 @@ use super::{Named, undefined, wrong};
 use crate::{model, units};
 use std::collections::BTreeMap;
 
-/// Where a container's processes share memory.
+/// The mount point that `shm_size` applies to.
 const SHARED: &str = "/dev/shm";
 
 impl Named<'_> {
@@ -46,13 +46,13 @@ impl Named<'_> {
             ..model::Mount::default()
         };
         match kind {
-            // A volume without a name lives and dies with its task.
+            // An anonymous volume is created and removed with its task.
             "volume" if !mount.source.is_empty() => {
                 let volume = self.volume(&mount.source)?;
                 made.source = self.scoped(&mount.source, &volume.name);
                 made.volume_options = Some(self.volume_options(mount, volume));
             }
-            // Groups belong to the plugin, and have its names.
+            // Group names belong to the plugin and get no stack prefix.
             "cluster" if !mount.source.starts_with("group:") => {
                 let volume = self.volume(&mount.source)?;
                 made.source = self.scoped(&mount.source, &volume.name);
@@ -68,7 +68,7 @@ impl Named<'_> {
         volumes.get(name).ok_or_else(missing)
     }
 
-    /// How the volume is made on a node that has none of its name.
+    /// Returns the options for creating the volume on a node where it does not exist.
     fn volume_options(&self, mount: &Mount, volume: &Volume) -> model::VolumeOptions {
         let options = mount.volume.clone().unwrap_or_default();
         let mut made = model::VolumeOptions {
@@ -88,7 +88,8 @@ impl Named<'_> {
     }
 }
 
-/// What `tmpfs` and `shm_size` ask for, by path. Docker's client leaves both out.
+/// Returns the mounts for `tmpfs` and `shm_size`, one per path. Docker's client ignores both
+/// fields.
 fn in_memory(service: &Service) -> Result<Vec<model::Mount>, Problem> {
     let mut all = BTreeMap::new();
     let size = match service.shm_size.0.as_str() {
@@ -107,7 +108,7 @@ fn in_memory(service: &Service) -> Result<Vec<model::Mount>, Problem> {
     for (number, text) in service.tmpfs.0.iter().enumerate() {
         let mount = with_options(text);
         let mount = mount.map_err(|problem| problem.within(number.to_string()).within("tmpfs"))?;
-        // A later file's word counts.
+        // A later file overrides an earlier one.
         all.insert(mount.target.clone(), mount);
     }
     Ok(all.into_values().collect())
@@ -126,7 +127,7 @@ fn tmpfs(target: &str, size_bytes: i64, mode: u32) -> model::Mount {
     }
 }
 
-/// `/run:size=64m,mode=1777`, as `run --tmpfs` has it.
+/// Parses `/run:size=64m,mode=1777`, the syntax of `run --tmpfs`.
 fn with_options(text: &str) -> Result<model::Mount, Problem> {
     let (target, words) = text.split_once(':').unwrap_or((text, ""));
     let target = target.trim_end_matches('/');
@@ -142,7 +143,7 @@ fn with_options(text: &str) -> Result<model::Mount, Problem> {
             ("ro", ..) => read_only = true,
             ("size", Ok(bytes), _) if bytes > 0 => size_bytes = bytes,
             ("mode", _, Ok(rights)) if rights > 0 => mode = rights,
-            // The kernel's own: `size=10%`, `uid=1000`, `exec`.
+            // Pass other options to the kernel: `size=10%`, `uid=1000`, `exec`.
             _ => others.push(word.split('=').map(str::to_owned).collect()),
         }
     }
@@ -154,7 +155,7 @@ fn with_options(text: &str) -> Result<model::Mount, Problem> {
     Ok(mount)
 }
 
-/// Each type has a source or none, and options of its own only.
+/// Checks that a mount's type is known and that its source and options fit that type.
 fn check(mount: &Mount, kind: &str) -> Result<(), Problem> {
     const KINDS: &[&str] = &["volume", "bind", "tmpfs", "npipe", "image", "cluster"];
     if !KINDS.contains(&kind) {

@@ -1,5 +1,4 @@
-//! How a service runs: how many tasks, where, with what, how they are reached,
-//! restarted and replaced.
+//! Builds a service's mode, placement, resources, endpoint, restart policy and update settings.
 
 use super::super::model::{self, Deploy, Service};
 use super::super::problem::Problem;
@@ -43,7 +42,7 @@ pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, Problem> {
 pub(super) fn endpoint(service: &Service) -> EndpointSpec {
     let port = |port: &super::super::ports::Port| PortConfig {
         protocol: port.protocol.clone(),
-        // At most 65535, as they were read.
+        // The parser has limited these to 65535.
         target_port: port.target as u32,
         published_port: port.published as u32,
         publish_mode: port.mode.clone(),
@@ -128,7 +127,7 @@ fn generic(resource: &model::GenericResource) -> GenericResource {
     }
 }
 
-/// The policy under `deploy`, or what the older `restart` means in a cluster.
+/// Returns `deploy.restart_policy`, or else the Swarm equivalent of the older `restart` field.
 pub(super) fn restart_policy(service: &Service) -> Result<Option<RestartPolicy>, Problem> {
     let Some(policy) = &service.deploy.restart_policy else {
         return older_policy(&service.restart).map_err(|problem| problem.within("restart"));

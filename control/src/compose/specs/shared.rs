@@ -1,18 +1,17 @@
-//! What a service shares with its node: `network_mode`, `pid` and `ipc`, where they
-//! say `host`.
+//! Handles `network_mode`, `pid` and `ipc` set to `host`, which share the node's namespaces.
 //!
-//! Docker's client leaves them out, and has a service on an overlay network that
-//! is to find what speaks on the board's own.
+//! Docker's client ignores these fields. It would attach a service to an overlay network even
+//! though it needs to discover devices on the node's LAN.
 
 use super::super::model::{Service, Stack};
 use crate::model::{IPC_LABEL, Labels, PID_LABEL};
 
-/// A network that is named counts for more.
+/// Returns true if the service uses the host network. Explicit `networks` take precedence.
 pub(super) fn is_on_host(service: &Service) -> bool {
     service.network_mode == "host" && service.networks.0.is_empty()
 }
 
-/// The API has no fields for these.
+/// Converts `pid: host` and `ipc: host` to labels, because the API has no such fields.
 pub(super) fn label(service: &Service, labels: &mut Labels) {
     for (mode, label) in [(&service.pid.0, PID_LABEL), (&service.ipc, IPC_LABEL)] {
         if mode == "host" {
@@ -21,7 +20,7 @@ pub(super) fn label(service: &Service, labels: &mut Labels) {
     }
 }
 
-/// What to say of ports that are the node's already.
+/// Returns a warning for each service that publishes ports while on the host network.
 pub(in crate::compose) fn discarded(stack: &Stack) -> impl Iterator<Item = String> {
     let services = stack.services.iter();
     let services = services.filter(|(_, of)| is_on_host(of) && !of.ports.0.is_empty());
