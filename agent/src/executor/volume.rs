@@ -1,5 +1,4 @@
-//! Named volumes as the API sees them. The volumes block on the disk, so all
-//! that writes goes to the blocking pool.
+//! The API's volume operations. They block on the disk, so they run on the blocking thread pool.
 
 use super::record::Record;
 use super::{Executor, now, random_id};
@@ -8,7 +7,7 @@ use crate::error::{Error, Kind, Result};
 use crate::volumes;
 use skep_control::model::Labels;
 
-/// The driver options that a container asks for, by volume name.
+/// Returns the driver options that a container's mounts specify, by volume name.
 fn asked_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
     record.create.host.mounts.iter().filter_map(|mount| {
         let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
@@ -18,8 +17,8 @@ fn asked_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
 }
 
 impl Executor {
-    /// Gives a task's volumes the driver options of its spec. Running containers keep
-    /// the mount that they started with. Blocks.
+    /// Applies the driver options in a task's spec to its volumes. Running containers keep the
+    /// mount that they started with. Blocks.
     pub(super) fn apply_volume_options(&self, record: &Record) -> Result<()> {
         let volumes = &self.0.volumes;
         for (name, options) in asked_options(record).filter(|_| record.task.is_some()) {

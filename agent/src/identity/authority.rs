@@ -1,16 +1,17 @@
-//! A cluster's authority: a certificate that signs the nodes', and its key,
-//! unless only servers outside have that (`external`).
+//! The cluster's CA: the certificate that signs node certificates, and its key, unless only
+//! external servers have that (see `external`).
 //!
-//! Rotation: trust the old and the new one, have all certificates issued anew
-//! by the new one, trust the new one only. Who slept through the begin trusts
-//! the old one only: shown that the old one signed the new one's key
-//! ([`Authority::cross`]), it believes the new one, too. A join token pins one authority:
-//! hand out the new one's once managers have certificates of it, for they show
-//! the one that issued theirs.
+//! A rotation has three steps: trust both the old and the new CA, reissue all certificates from the
+//! new one, then trust only the new one. A node that was off when the rotation began trusts only
+//! the old CA. It accepts the new one through a certificate that the old CA cross-signed
+//! ([`Authority::cross`]).
 //!
-//! A manager whose own certificate ran out while the whole cluster was off
-//! finds the key in its tables and issues itself another: no other manager
-//! would talk to it, and none could.
+//! A join token pins one CA. Hand out the new CA's token only once the managers have certificates
+//! from it, because a manager presents the CA that issued its own certificate.
+//!
+//! If a manager's certificate expired while the whole cluster was off, it issues itself a new one
+//! with the key in its cluster state. The other managers would reject it, and their own
+//! certificates have expired too.
 
 use super::certificate::{self, BACKDATE, MANAGER, WORKER, certificates};
 use crate::error::{Error, Result};
@@ -24,41 +25,43 @@ use skep_control::model::{ClusterId, NodeId, NodeRole};
 use std::time::Duration;
 use x509_parser::asn1_rs::Tag;
 
-/// Life of an authority: Swarm's twenty years, in seconds.
+/// Validity of a CA certificate, in seconds: 20 years, as in Swarm.
 const LIFE: u64 = 20 * 365 * 24 * 3600;
-/// Longest life of a node's certificate, in seconds: an authority's.
+/// Maximum validity of a node certificate, in seconds. It equals that of a CA.
 const NODE_LIFE_MAX: u64 = LIFE;
-/// Latest begin, seconds since 1970: leaves room below the year 9999.
+/// Latest start of validity, in seconds since 1970. It keeps the expiry before the year 9999.
 const LATEST: u64 = 250_000_000_000;
-/// Largest request that is read, in bytes; ours have some 200.
+/// Maximum size of a CSR, in bytes. skep's own are about 200 bytes.
 const REQUEST_MAX: usize = 4096;
-/// Bytes of a serial number: of chance, so that two managers never agree.
+/// Length of a serial number, in bytes. Serials are random, so that two managers never issue the
+/// same one.
 const SERIAL_BYTES: usize = 16;
 
-/// A certificate that signs others.
+/// A CA certificate and, if available, its key.
 pub(crate) struct Authority {
     certificate_pem: String,
     key_pem: String,
     der: CertificateDer<'static>,
-    /// `None`: its key is not here.
+    /// `None` if the CA key is not available on this node.
     issuer: Option<Issuer<'static, KeyPair>>,
 }
 
-/// A certificate for a node.
+/// A newly issued node certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Issued {
-    /// Whose key it is.
+    /// The node whose key was certified.
     pub(crate) node: NodeId,
-    /// PEM: the node's, then the authority's.
+    /// The node's certificate followed by the CA's, as PEM.
     pub(crate) chain_pem: String,
 }
 
 impl Authority {
-    /// A new one, valid from `now` (seconds since 1970).
+    /// Creates a CA that is valid from `now`, in seconds since 1970.
     pub(crate) fn create(now: u64) -> Result<Self> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(failure)?;
         let mut params = CertificateParams::default();
-        // Of the kind that CFSSL writes when it signs this one: names match byte for byte.
+        // Use the string type that CFSSL uses when it cross-signs this CA: names must match byte
+        // for byte.
         let name = DnValue::PrintableString("swarm-ca".try_into().map_err(failure)?);
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -70,10 +73,10 @@ impl Authority {
         Self::load(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// The one that these PEM texts are of; the key is empty where it is not here.
+    /// Loads a CA from PEM. `key_pem` is empty if the key is not available.
     ///
     /// # Errors
-    /// When they are no authority's, or do not belong together.
+    /// Fails if the certificate is not a CA certificate, or if the key does not match it.
     pub(crate) fn load(certificate_pem: &str, key_pem: &str) -> Result<Self> {
         let der = match &certificates(certificate_pem)?[..] {
             [one] => one.clone(),
@@ -107,7 +110,7 @@ impl Authority {
         &self.key_pem
     }
 
-    /// Whether a PEM text begins with its certificate.
+    /// Returns whether the first certificate in `pem` is this CA's.
     pub(crate) fn is(&self, pem: &str) -> bool {
         certificates(pem).is_ok_and(|all| all.first() == Some(&self.der))
     }
@@ -117,26 +120,27 @@ impl Authority {
         self.issuer.as_ref().ok_or_else(absent)
     }
 
-    /// What tokens pin.
+    /// Returns the certificate digest that join tokens pin.
     pub(crate) fn digest(&self) -> String {
         certificate::digest(&self.der)
     }
 
-    /// The next authority's subject and key, signed by this one, PEM: whoever
-    /// trusts this one believes by it what the next one signs. `now` is
-    /// certificate time in seconds since 1970.
+    /// Cross-signs the subject and key of the `next` CA, and returns the certificate as PEM. With
+    /// it, a node that trusts this CA can verify certificates from the next one. `now` is
+    /// certificate time, in seconds since 1970.
     ///
     /// # Errors
-    /// When the next one's subject is of strings that nobody uses any more.
+    /// Fails if the subject of `next` uses an obsolete ASN.1 string type.
     pub(crate) fn cross(&self, next: &Self, now: u64) -> Result<String> {
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(&next.der)?;
-        // A rotation that overtakes this one puts its own below it.
+        // No path length limit: an overlapping rotation chains its cross-certificate below this
+        // one.
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(serial()?);
         validity(&mut params, now, LIFE);
-        // Whoever reads it has slept, and its clock may have, too.
+        // The nodes that need this certificate were off, so their clocks may be far behind.
         params.not_before = rcgen::date_time_ymd(1970, 1, 1);
         let key = certificate::public_key(&next.der)?;
         let key = SubjectPublicKeyInfo::from_der(&key).map_err(failure)?;
@@ -144,7 +148,7 @@ impl Authority {
         Ok(cross.map_err(failure)?.pem())
     }
 
-    /// A signing request for its subject and key, DER: for a server to cross it.
+    /// Returns a DER CSR for this CA's subject and key, so that an external CA can cross-sign it.
     pub(super) fn request(&self) -> Result<Vec<u8>> {
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(&self.der)?;
@@ -153,7 +157,7 @@ impl Authority {
         Ok(request.map_err(failure)?.der().to_vec())
     }
 
-    /// Whether another certificate can stand for this one in a chain.
+    /// Returns whether `other` is a CA certificate with this CA's subject and key.
     pub(super) fn is_crossed_as(&self, other: &CertificateDer<'_>) -> Result<bool> {
         let (own, other) = (certificate::x509(&self.der)?, certificate::x509(other)?);
         Ok(other.is_ca()
@@ -161,14 +165,14 @@ impl Authority {
             && other.public_key().raw == own.public_key().raw)
     }
 
-    /// Whose key a request asks a certificate for; its holder has signed it.
+    /// Verifies a CSR's signature, and returns the ID of the node whose key it contains.
     pub(crate) fn asker(request: &[u8]) -> Result<NodeId> {
         Ok(super::node_id(read(request)?.public_key.der_bytes()))
     }
 
-    /// A certificate for whoever made the request. Of the request only the key
-    /// is taken: name, role, cluster and times are as said here. `now` is
-    /// certificate time in seconds since 1970.
+    /// Issues a node certificate for a CSR. Only the public key is taken from the CSR. The name is
+    /// derived from that key, and the role, cluster and validity come from the arguments. `now` is
+    /// certificate time, in seconds since 1970.
     pub(crate) fn issue(
         &self,
         request: &[u8],
@@ -216,7 +220,7 @@ fn issuer(der: &CertificateDer<'_>, key: KeyPair) -> Result<Issuer<'static, KeyP
     Issuer::from_ca_cert_der(der, key).map_err(failure)
 }
 
-/// The organizational unit that says a role.
+/// Returns the organizational unit (OU) that encodes a role.
 pub(super) fn unit(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Worker => WORKER,
@@ -224,8 +228,8 @@ pub(super) fn unit(role: NodeRole) -> &'static str {
     }
 }
 
-/// An authority's subject, string for string as [`Issuer`] will write it into
-/// what the authority issues.
+/// Returns a CA's subject with the same string types that [`Issuer`] writes into the certificates
+/// that the CA issues.
 fn subject(der: &CertificateDer<'_>) -> Result<DistinguishedName> {
     let certificate = certificate::x509(der)?;
     let mut name = DistinguishedName::new();
@@ -279,7 +283,7 @@ fn serial() -> Result<SerialNumber> {
     let mut bytes = [0_u8; SERIAL_BYTES];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
-    // Positive, and its length is always the same.
+    // Make the number positive and of fixed length.
     bytes[0] = (bytes[0] & 0x7f) | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }

@@ -1,10 +1,9 @@
-//! Numbers of 256 bits in base 36, as Swarm writes digests.
+//! Formats 256-bit numbers in base 36, as Swarm does for digests.
 
-/// Digits of a whole digest: the smallest number of them that holds 256 bits.
+/// The number of base-36 digits needed for 256 bits.
 pub(super) const DIGEST_DIGITS: usize = 50;
 
-/// A digest as 50 digits of base 36, the most significant first, padded with
-/// zeros.
+/// Formats a digest as 50 base-36 digits, most significant first, padded with zeros.
 pub(super) fn digits(digest: [u8; 32]) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut number = digest;
@@ -13,7 +12,7 @@ pub(super) fn digits(digest: [u8; 32]) -> String {
         let mut rest = 0_u32;
         for byte in &mut number {
             let value = (rest << 8) | u32::from(*byte);
-            // Below 36 × 256, so that the quotient fits a byte.
+            // `value` is below 36 × 256, so the quotient fits in a byte.
             *byte = (value / 36) as u8;
             rest = value % 36;
         }
@@ -27,12 +26,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_and_the_largest() {
+    fn formats_the_smallest_and_largest_digests() {
         assert_eq!(digits([0; 32]), "0".repeat(50));
         let mut one = [0; 32];
         one[31] = 37;
         assert_eq!(digits(one), format!("{}11", "0".repeat(48)));
-        // 2^256 - 1, worked out by another program.
+        // 2^256 - 1, computed independently.
         let all = digits([255; 32]);
         assert_eq!(all, "6dp5qcb22im238nr3wvp0ic7q99w035jmy2iw7i6n43d37jtof");
     }

@@ -1,8 +1,7 @@
-//! Reading certificates.
+//! Parses X.509 certificates.
 //!
-//! **Invariant:** what [`Certificate::parse`] gives is a node's certificate:
-//! Ed25519, and its name is its key's id. Whether anybody trusted signed it is
-//! TLS's question.
+//! **Invariant:** [`Certificate::parse`] accepts only node certificates: the key is Ed25519, and
+//! the common name is the ID derived from that key. Verifying the signature chain is left to TLS.
 
 use super::{base36, node_id};
 use crate::error::{Error, Result};
@@ -11,20 +10,19 @@ use rustls::pki_types::pem::PemObject;
 use skep_control::model::{ClusterId, NodeId, NodeRole};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Certificates begin before they are made, in seconds: clocks differ, and
-/// Swarm's do too.
+/// Certificates are backdated by this many seconds to allow for clock skew, as in Swarm.
 pub(super) const BACKDATE: u64 = 3600;
 
-/// Organizational units, as Swarm's.
+/// The organizational units (OU) of the two roles, the same as in Swarm.
 pub(super) const WORKER: &str = "swarm-worker";
 pub(super) const MANAGER: &str = "swarm-manager";
-/// Of Ed25519, RFC 8410.
+/// The OID of Ed25519 (RFC 8410).
 const ED25519: &str = "1.3.101.112";
-/// Certificates in one PEM text: a leaf and its issuer, or the authorities
-/// during a rotation. More is nobody's.
+/// Maximum number of certificates in one PEM text. Valid input has only a leaf and its issuer, or
+/// the CAs of a rotation.
 const CERTIFICATES_MAX: usize = 8;
 
-/// What a node's certificate says. Times in seconds since 1970.
+/// The fields of a node certificate. Times are in seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Certificate {
     pub(crate) node: NodeId,
@@ -32,19 +30,19 @@ pub(crate) struct Certificate {
     pub(crate) cluster: ClusterId,
     pub(crate) not_before: u64,
     pub(crate) not_after: u64,
-    /// Spreads what many nodes would do at once; the same for a certificate
-    /// whenever it is read.
+    /// Jitter for the renewal time. It is derived from the certificate, so it is stable across
+    /// reads.
     spread: u8,
 }
 
 /// What `docker node inspect` and `docker swarm inspect` show as `TLSInfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TlsInfo {
-    /// PEM, one after the other.
+    /// The trusted CA certificates, as concatenated PEM.
     pub(crate) trust_root: String,
     /// DER.
     pub(crate) issuer_subject: Vec<u8>,
-    /// DER, with its algorithm.
+    /// DER `SubjectPublicKeyInfo`, which includes the algorithm.
     pub(crate) issuer_public_key: Vec<u8>,
 }
 
@@ -81,13 +79,13 @@ impl Certificate {
         })
     }
 
-    /// When an authority signed it.
+    /// Returns the time at which the CA signed the certificate.
     pub(crate) fn signed_at(&self) -> u64 {
         self.not_before.saturating_add(BACKDATE)
     }
 
-    /// When to ask for the next one: between a half and two thirds of its
-    /// life, in no two nodes at the same moment.
+    /// Returns the renewal time, between one half and two thirds of the validity period. Jitter
+    /// keeps nodes from renewing at the same time.
     pub(crate) fn renew_at(&self) -> u64 {
         let life = self.not_after.saturating_sub(self.signed_at());
         let spread = (life / 6).saturating_mul(u64::from(self.spread)) / 256;
@@ -96,11 +94,11 @@ impl Certificate {
 }
 
 impl TlsInfo {
-    /// Of somebody who trusts these authorities and has a certificate of
-    /// `issuer`, PEM both.
+    /// Builds the `TLSInfo` of a node that trusts `ca_certs_pem` and has a certificate from
+    /// `issuer`. Both are PEM.
     pub(crate) fn of(ca_certs_pem: &[String], issuer: &str) -> Result<Self> {
         let issuers = certificates(issuer)?;
-        // A chain ends with its issuer.
+        // The last certificate of a chain is the issuer.
         let issuer = issuers.last().ok_or_else(|| refused("no authority"))?;
         let issuer = x509(issuer)?;
         Ok(Self {
@@ -111,7 +109,7 @@ impl TlsInfo {
     }
 }
 
-/// The certificates of a PEM text.
+/// Parses the certificates in a PEM text.
 pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
     let mut found = Vec::new();
     for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -126,18 +124,18 @@ pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
     }
 }
 
-/// Names an authority: what a join token pins. 50 base-36 digits of the
-/// SHA-256 of its certificate's DER.
+/// Returns the CA digest that a join token pins: the SHA-256 of the DER certificate, as 50 base-36
+/// digits.
 pub(crate) fn digest(certificate: &CertificateDer<'_>) -> String {
     base36::digits(sha256(certificate))
 }
 
-/// Whether it may sign others'.
+/// Returns whether the certificate is a CA certificate.
 pub(super) fn is_authority(der: &CertificateDer<'_>) -> Result<bool> {
     Ok(x509(der)?.is_ca())
 }
 
-/// The raw public key with its algorithm.
+/// Returns the certificate's DER `SubjectPublicKeyInfo`.
 pub(super) fn public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>> {
     Ok(x509(der)?.public_key().raw.to_vec())
 }
@@ -150,7 +148,7 @@ pub(super) fn x509<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a
     }
 }
 
-/// The one value of an attribute; two are one too many to choose from.
+/// Returns the single value of a subject attribute. Fails if it has none or several.
 fn one<'a, 'b: 'a>(
     mut values: impl Iterator<Item = &'a x509_parser::x509::AttributeTypeAndValue<'b>>,
     name: &str,

@@ -1,12 +1,12 @@
-//! The time that certificates are held against.
+//! The clock used to validate certificates, called certificate time.
 //!
-//! A board without a battery wakes up in 1970, and an offline fleet has nobody
-//! to ask. So certificate time is the latest of the wall clock, the time of
-//! this build, and the latest time that this cluster is known to have reached.
-//! The last is taken from what an authority signed: nothing is signed before
-//! it is signed.
+//! A node without an RTC boots in 1970, and an offline cluster has no NTP server. Certificate time
+//! is therefore the latest of the wall clock, the build time, and the latest time that the cluster
+//! is known to have reached. The last one comes from the signing times of trusted certificates,
+//! which cannot be in the future.
 //!
-//! **Invariant:** it never goes back, also over a restart, but for a day.
+//! **Invariant:** the time learned from certificates never goes back, except by at most one day
+//! across a restart.
 
 use crate::disk::{self, Durability};
 use rustls::pki_types::UnixTime;
@@ -17,12 +17,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What is seen is written when it is so much later than what is written, in
-/// seconds: certificates are signed months apart, and an idle node writes
-/// nothing.
+/// A newly seen time is stored only if it is more than this many seconds past the stored one.
+/// Certificates are signed months apart, so an idle node writes nothing.
 const WRITE_AFTER: u64 = 24 * 3600;
-/// Latest time that is believed, seconds since 1970: the year 9999, the last
-/// that a certificate can say.
+/// The latest accepted time, in seconds since 1970. This is the end of the year 9999, the latest
+/// that a certificate can express.
 const LATEST: u64 = 253_402_300_799;
 
 /// Certificate time, in seconds since 1970.
@@ -30,7 +29,7 @@ pub(crate) struct Clock {
     wall: fn() -> u64,
     seen: AtomicU64,
     written: AtomicU64,
-    /// `None`: only in memory.
+    /// `None` keeps the time in memory only.
     path: Option<PathBuf>,
 }
 
@@ -40,7 +39,7 @@ struct Stored {
 }
 
 impl Clock {
-    /// A damaged record is no more than a clock that was never set.
+    /// Loads the stored time. A corrupt record is treated as missing.
     pub(super) fn open(path: &Path) -> Self {
         let stored = disk::read_record::<Stored>(path).unwrap_or_else(|e| {
             log::warn!("{e}; certificate time begins at the wall clock's");
@@ -55,7 +54,7 @@ impl Clock {
         }
     }
 
-    /// A clock that says what `wall` does, or later.
+    /// Creates an in-memory clock that uses `wall` as its wall clock.
     #[cfg(test)]
     pub(crate) fn of(wall: fn() -> u64) -> Self {
         Self {
@@ -66,13 +65,13 @@ impl Clock {
         }
     }
 
-    /// Seconds since 1970.
+    /// Returns certificate time, in seconds since 1970.
     pub(crate) fn now(&self) -> u64 {
         let seen = self.seen.load(Ordering::Relaxed);
         (self.wall)().max(built()).max(seen).min(LATEST)
     }
 
-    /// Somebody trusted has signed something at that time.
+    /// Advances the clock to `time`, at which a trusted CA signed a certificate.
     pub(crate) fn saw(&self, time: u64) {
         let time = time.min(LATEST);
         let before = self.seen.fetch_max(time, Ordering::Relaxed);
@@ -85,8 +84,7 @@ impl Clock {
         {
             self.written.store(time, Ordering::Relaxed);
             let stored = Stored { seen: time };
-            // A power cut may lose it: it is learned again from the next
-            // certificate that is seen.
+            // No fsync: if a power failure loses this, the next certificate restores it.
             if let Err(e) = disk::write_record(path, &stored, Durability::Cached) {
                 log::warn!("{e}");
             }
@@ -111,7 +109,7 @@ fn wall() -> u64 {
     since.map_or(0, |since| since.as_secs())
 }
 
-/// When this program was built.
+/// Returns the build time, in seconds since 1970.
 fn built() -> u64 {
     env!("SKEP_BUILD_TIME").parse().unwrap_or(0)
 }

@@ -1,11 +1,12 @@
-//! Servers that sign for a cluster's authority, by CFSSL's protocol (its
-//! `doc/api/endpoint_sign.txt`): Swarm's `--external-ca`.
+//! A client for external CA servers (Swarm's `--external-ca`). It uses CFSSL's protocol, described
+//! in CFSSL's `doc/api/endpoint_sign.txt`.
 //!
-//! As in Swarm, a server proves itself with a certificate of the authority that it
-//! signs for, and a manager with its own. Calls block.
+//! As in Swarm, a server authenticates with a certificate from the CA that it signs for, and a
+//! manager with its own node certificate. Calls block.
 //!
-//! **Invariant:** a node gets only what says its key, role and cluster, and what
-//! other nodes will accept in both directions: a wrong profile locks nobody out.
+//! **Invariant:** a certificate is accepted only if it has the requested key, role and cluster, and
+//! peers would accept it for both client and server authentication. A wrong signing profile
+//! therefore cannot lock a node out.
 
 use super::authority::{Issued, read, unit};
 use super::certificate::{self, Certificate, certificates};
@@ -25,17 +26,16 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For one server to answer: several silent ones fit into the time of a join.
+/// Timeout for one server. Several unresponsive servers still fit within the join timeout.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The profile with which a server signs another authority: Swarm's name for it.
+/// The CFSSL profile for cross-signing another CA. The name is the same as in Swarm.
 const CROSS_PROFILE: &str = "CA";
-/// Seconds from a certificate's begin to its end, at least: the first hour counts as
-/// past, and one is Swarm's least.
+/// Minimum validity period, in seconds: one hour of backdating plus Swarm's minimum of one hour.
 const LIFE_MIN: u64 = certificate::BACKDATE + 3600;
 
-/// The servers of one authority.
+/// The external servers that sign for one CA.
 pub(crate) struct External {
-    /// Asked in this order.
+    /// Tried in this order.
     urls: Vec<String>,
     root_pem: String,
     roots: Arc<RootCertStore>,
@@ -44,8 +44,9 @@ pub(crate) struct External {
 }
 
 impl External {
-    /// Those of `all` that sign for the authority, if any do; one that names none does.
-    /// `member` and `key` are the asker's, who has no certificate if its card lost it.
+    /// Creates a client for the servers in `all` that sign for `authority`, or returns `None` if
+    /// there are none. A server that specifies no CA matches any. `member` and `key` are this
+    /// node's TLS client identity. `member` is `None` if its certificate was lost from disk.
     pub(crate) fn of(
         authority: &Authority,
         all: &[ExternalCa],
@@ -82,17 +83,17 @@ impl External {
         }))
     }
 
-    /// As [`Authority::issue`], for as long as the server's profile says.
+    /// Like [`Authority::issue`], but the server's profile determines the validity period.
     ///
     /// # Errors
-    /// `Unavailable`, with each server's reason, when none gives a good one.
+    /// Returns `Unavailable`, with each server's error, if none issues a valid certificate.
     pub(crate) fn issue(
         &self,
         request: &[u8],
         role: NodeRole,
         cluster: &ClusterId,
     ) -> Result<Issued> {
-        // A server may copy these from a request, and a node would be more than itself.
+        // A server may copy these from the CSR, which would give the node extra names or CA rights.
         let wishes = read(request)?.params;
         if !wishes.subject_alt_names.is_empty() || matches!(wishes.is_ca, rcgen::IsCa::Ca(_)) {
             return Err(Error::invalid(
@@ -116,7 +117,7 @@ impl External {
         Ok(Issued { node, chain_pem })
     }
 
-    /// As [`Authority::cross`], for a next one whose key is here.
+    /// Like [`Authority::cross`]. This node must have the key of `next`.
     pub(crate) fn cross(&self, next: &Authority) -> Result<String> {
         let asked = json!({
             "certificate_request": pem("CERTIFICATE REQUEST", &next.request()?),
@@ -130,7 +131,7 @@ impl External {
         })
     }
 
-    /// What the first server signs that `check` finds good, PEM.
+    /// Tries each server in turn. Returns the first certificate that passes `check`, as PEM.
     fn sign(
         &self,
         asked: &Value,
@@ -162,7 +163,7 @@ impl External {
         Ok(certificates(signed)?.swap_remove(0))
     }
 
-    /// Judges a node's certificate as its peers will.
+    /// Verifies a node certificate in the same way as its peers will.
     fn check(&self, der: &CertificateDer<'_>, told: &Certificate) -> Result<()> {
         if told.not_after.saturating_sub(told.not_before) < LIFE_MIN {
             return Err(failure("its profile's \"expiry\" has to be 2h at least"));
@@ -190,7 +191,7 @@ impl External {
     }
 }
 
-/// RFC 7468: 48 bytes make a line.
+/// Encodes DER as PEM, with 48 bytes per line (RFC 7468).
 fn pem(label: &str, der: &[u8]) -> String {
     let lines: String = der
         .chunks(48)

@@ -1,4 +1,4 @@
-//! The node's key: made once, for life.
+//! The node's private key, which is generated once and kept for the node's lifetime.
 
 use super::base36;
 use crate::disk::{self, Durability};
@@ -15,16 +15,15 @@ use std::sync::Arc;
 /// An Ed25519 key pair.
 pub(crate) struct NodeKey(KeyPair);
 
-/// What is on disk.
+/// The on-disk format.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     /// PKCS #8, PEM.
     key: String,
 }
 
-/// The id of whoever holds that key: the last 25 base-36 digits of the SHA-256
-/// of the raw public key, read as a number. Of 2^256 values each id has as many
-/// as any other, but for one part in 2^126: no id is likelier than another.
+/// Derives a node ID from a raw public key: the last 25 base-36 digits of its SHA-256, read as a
+/// number. IDs are uniformly distributed to within one part in 2^126.
 pub(crate) fn node_id(public: &[u8]) -> NodeId {
     let mut digest = [0; 32];
     digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, public).as_ref());
@@ -33,7 +32,7 @@ pub(crate) fn node_id(public: &[u8]) -> NodeId {
 }
 
 impl NodeKey {
-    /// The key at `path`; a new one is made and durable when there is none.
+    /// Loads the key at `path`. If there is none, generates one and stores it durably.
     pub(super) fn open(path: &Path) -> Result<Self> {
         if let Some(stored) = disk::read_record::<Stored>(path)? {
             return Self::from_pem(&stored.key).map_err(|e| e.within(path.display()));
@@ -43,7 +42,7 @@ impl NodeKey {
         Ok(key)
     }
 
-    /// The key of a PKCS #8 text, PEM.
+    /// Parses a PKCS #8 key from PEM.
     pub(super) fn from_pem(pem: &str) -> Result<Self> {
         let pair = KeyPair::from_pem(pem).map_err(|e| failure("read it", &e))?;
         if !pair.is_compatible(&rcgen::PKCS_ED25519) {
@@ -56,31 +55,31 @@ impl NodeKey {
         self.0.serialize_pem()
     }
 
-    /// Puts it where [`NodeKey::open`] finds it; durable when it returns.
+    /// Stores the key durably, in the format that [`NodeKey::open`] reads.
     pub(super) fn write(&self, path: &Path) -> Result<()> {
         let key = self.to_pem();
         disk::write_record(path, &Stored { key }, Durability::Synced)
     }
 
-    /// A key that is nowhere but in memory.
+    /// Generates a key without storing it.
     pub(crate) fn generate() -> Result<Self> {
         KeyPair::generate_for(&rcgen::PKCS_ED25519)
             .map(Self)
             .map_err(|e| failure("make it", &e))
     }
 
-    /// 32 bytes.
+    /// Returns the raw 32-byte public key.
     pub(crate) fn public(&self) -> &[u8] {
         self.0.der_bytes()
     }
 
-    /// 64 bytes over the message.
+    /// Returns the 64-byte signature of `message`.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
         self.0.sign(message).map_err(|e| failure("sign", &e))
     }
 
-    /// Whether `node` signed it: the key must be the node's, and the signature
-    /// the key's.
+    /// Returns whether `node` signed `message`: `public` must match the node ID and verify the
+    /// signature.
     pub(crate) fn verify(node: &NodeId, public: &[u8], message: &[u8], signature: &[u8]) -> bool {
         node_id(public) == *node
             && UnparsedPublicKey::new(&ED25519, public)
@@ -88,8 +87,8 @@ impl NodeKey {
                 .is_ok()
     }
 
-    /// A signing request, DER. It says the key and proves that its holder
-    /// asks; all else in a certificate is the authority's to say.
+    /// Returns a DER CSR. It contains the public key and proves possession of the private key. The
+    /// CA sets all other fields of the certificate.
     pub(crate) fn request(&self) -> Result<Vec<u8>> {
         let params = CertificateParams::default();
         let request = params.serialize_request(&self.0);
@@ -97,17 +96,17 @@ impl NodeKey {
         Ok(request.der().to_vec())
     }
 
-    /// For TLS.
+    /// Returns the private key, for TLS.
     pub(crate) fn private(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.0.serialize_der()).into()
     }
 }
 
-/// The key as gossip uses it.
+/// Adapts the node key to the gossip module's `Keys` trait.
 pub(crate) struct GossipKeys(pub(crate) Arc<NodeKey>);
 
 impl Keys for GossipKeys {
-    /// Nothing when it cannot be signed, which nobody will believe.
+    /// Returns an empty signature on failure, which peers will reject.
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         self.0.sign(bytes).unwrap_or_else(|e| {
             log::error!("{e}");

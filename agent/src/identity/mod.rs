@@ -1,22 +1,20 @@
-//! Who this node is, and how it proves it.
+//! The node's identity and credentials.
 //!
-//! Owns: the node's one key for life, its certificate and what came with it,
-//! the making of authorities and certificates, join tokens, and the time that
-//! certificates are held against.
+//! Owns the node's permanent key, its certificate and membership record, the creation of CAs
+//! and certificates, join tokens, and the clock used to validate certificates. It does not
+//! handle connections or decide which nodes are members.
 //!
-//! **Invariant:** the key is the identity. A [`NodeId`] is computed from the
-//! public key, and a certificate whose common name is not its key's id is
-//! refused everywhere, whoever signed it. The key outlives every cluster: a
-//! node that joins again is the same node, unless it left while it was locked.
+//! **Invariant:** the key is the identity. A [`NodeId`] is derived from the public key, and a
+//! certificate whose common name is not its key's ID is always rejected, regardless of its
+//! signer. The key outlives any cluster: a node that joins again keeps its ID, unless it left
+//! while it was locked.
 //!
 //! ```text
-//!   DATA/node/key     the key; made at the first start; sealed under autolock
-//!   DATA/node/seal    the key to the consensus log; for both see `vault`
-//!   DATA/node/member  certificate, authorities, cluster, managers; gone at leave
-//!   DATA/node/clock   latest time that a certificate proved
+//!   DATA/node/key     the node key, created at first start; moved to `seal` by autolock
+//!   DATA/node/seal    the Raft log's encryption key; see `vault` for both files
+//!   DATA/node/member  certificate, CAs, cluster ID and managers; removed on leave
+//!   DATA/node/clock   the latest time proven by a certificate
 //! ```
-//!
-//! Does not know: connections, who is a member, what the leader wants.
 
 mod authority;
 mod base36;
@@ -47,34 +45,34 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Beside the node's log.
+/// The subdirectory of the data directory, which also holds the node's log.
 const FOLDER: &str = "node";
 const MEMBER: &str = "member";
 const CLOCK: &str = "clock";
-/// The way out when that record is damaged.
+/// The remedy that is logged if the membership record is corrupt.
 const MEMBER_LOST: &str = "a manager issues itself another certificate, a worker has to join \
                            the swarm again";
 
-/// What a node keeps of its place in a cluster.
+/// A node's stored cluster membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Membership {
     pub(crate) cluster: ClusterId,
-    /// PEM: this node's certificate, then its issuer's.
+    /// This node's certificate followed by its issuer's, as PEM.
     pub(crate) chain_pem: String,
-    /// PEM: the authorities that others may be of.
+    /// The CA certificates that are trusted for peers, as PEM.
     pub(crate) ca_certs_pem: Vec<String>,
-    /// Where others reach this node.
+    /// This node's advertise address.
     pub(crate) addr: SocketAddr,
-    /// Whom to ask first.
+    /// The managers to contact first.
     pub(crate) managers: Vec<Contact>,
-    /// PEM: shown behind the chain while authorities are rotated, for those
-    /// that know an older one only.
+    /// Cross-signed CA certificates, as PEM. They are presented after the chain during a rotation,
+    /// for peers that know only an older CA.
     #[serde(default)]
     pub(crate) ca_crosses_pem: Vec<String>,
 }
 
 impl Membership {
-    /// This node's own certificate.
+    /// Parses this node's own certificate.
     pub(crate) fn certificate(&self) -> Result<Certificate> {
         let chain = certificates(&self.chain_pem)?;
         let leaf = chain.first();
@@ -82,7 +80,7 @@ impl Membership {
     }
 }
 
-/// A membership that was found good, and is not on the disk yet.
+/// A validated membership that is not yet written to disk.
 pub(crate) struct Entry {
     path: PathBuf,
     clock: Arc<Clock>,
@@ -91,7 +89,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Durable when it returns. Blocks on the disk.
+    /// Writes the membership durably. Blocks on the disk.
     pub(crate) fn write(&self) -> Result<()> {
         disk::write_record(&self.path, &self.member, Durability::Synced)?;
         self.clock.saw(self.signed_at);
@@ -99,7 +97,7 @@ impl Entry {
     }
 }
 
-/// This node.
+/// This node's keys, ID and membership.
 pub(crate) struct Identity {
     folder: PathBuf,
     vault: Vault,
@@ -109,11 +107,10 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Reads who this node is, and makes its keys when there are none yet.
-    /// Blocks on the disk.
+    /// Loads this node's identity, generating its keys if there are none. Blocks on the disk.
     ///
     /// # Errors
-    /// When a file cannot be read or is damaged.
+    /// Fails if a file is unreadable or corrupt.
     pub(crate) fn open(data_dir: &Path) -> Result<Self> {
         let folder = data_dir.join(FOLDER);
         fs::create_dir_all(&folder).map_err(|e| disk::failure("mkdir", &folder, &e))?;
@@ -121,16 +118,16 @@ impl Identity {
         let path = folder.join(MEMBER);
         let member: Option<Membership> = match vault.node_key() {
             Some(_) => disk::read_or_put_aside(&path, MEMBER_LOST)?,
-            // Without it, what is sealed would be given up.
+            // Do not set a corrupt record aside: the encrypted keys would then be discarded below.
             None => disk::read_record(&path)?,
         };
         if vault.node_key().is_none() && member.is_none() {
-            // It went down while it left without being unlocked.
+            // The agent crashed while this node was leaving the swarm in the locked state.
             vault.forget()?;
         }
         let node = match (vault.node_key(), &member) {
             (Some(key), _) => node_id(key.public()),
-            // Held against the key when there is one.
+            // `unlock` checks this ID against the key.
             (None, Some(member)) => member.certificate()?.node,
             (None, None) => NodeId::default(),
         };
@@ -156,35 +153,35 @@ impl Identity {
         self.member.as_ref()
     }
 
-    /// The operator's key is needed before this node can prove who it is.
+    /// Returns whether the node key is encrypted and needs the unlock key.
     pub(crate) fn is_locked(&self) -> bool {
         self.vault.node_key().is_none()
     }
 
-    /// The node's key.
+    /// Returns the node's key.
     ///
     /// # Errors
-    /// When it is locked.
+    /// Fails if the node is locked.
     pub(crate) fn key(&self) -> Result<Arc<NodeKey>> {
         let key = self.vault.node_key().cloned();
         key.ok_or_else(|| Error::unavailable(LOCKED))
     }
 
-    /// The keys to the consensus log; `None`: it is locked.
+    /// Returns the Raft log's encryption keys, or `None` if the node is locked.
     pub(crate) fn log_keys(&self) -> Option<LogKeys> {
         self.vault.log_keys().cloned()
     }
 
-    /// How this node's secrets lie on its disk; `None`: it is locked.
+    /// Returns the autolock setting of the stored secrets, or `None` if the node is locked.
     pub(crate) fn lock(&self) -> Option<&Lock> {
         self.vault.lock()
     }
 
-    /// Takes the operator's key. Blocks on the disk.
+    /// Decrypts the node's secrets with the unlock key. Blocks on the disk.
     ///
     /// # Errors
-    /// When it is a wrong one, or the sealed key is another node's; then it is
-    /// as locked as before.
+    /// Fails if the unlock key is wrong, or if the decrypted key belongs to another node. The node
+    /// then stays locked.
     pub(crate) fn unlock(&mut self, key: &UnlockKey) -> Result<()> {
         self.vault.unlock(key)?;
         let found = self.key()?;
@@ -199,23 +196,24 @@ impl Identity {
         Ok(())
     }
 
-    /// What it opened was of no use: it is locked again.
+    /// Locks the node again, for when the unlocked keys could not be used.
     pub(crate) fn lock_again(&mut self) {
         self.vault.lock_again();
     }
 
-    /// The node's secrets, to be changed without holding up who asks about the
-    /// node; then to [`Identity::keep`]. One at a time.
+    /// Returns a copy of the vault, so that it can be changed without blocking readers of the
+    /// identity. Pass the result to [`Identity::keep`]. Only one change may be in progress at a
+    /// time.
     pub(crate) fn vault(&self) -> Vault {
         self.vault.clone()
     }
 
-    /// Takes the secrets as they are on the disk now.
+    /// Installs a changed vault that has been written to disk.
     pub(crate) fn keep(&mut self, vault: Vault) {
         self.vault = vault;
     }
 
-    /// The same in the engine's words.
+    /// Returns the membership as the engine's type.
     pub(crate) fn engine_member(&self) -> Result<Option<Member>> {
         let Some(member) = &self.member else {
             return Ok(None);
@@ -229,12 +227,12 @@ impl Identity {
         }))
     }
 
-    /// A certificate, or other authorities, managers or address, on the way to
-    /// the disk; then to [`Identity::entered`]. `None`: nothing changes. In two
-    /// steps, so that nobody who asks who this node is waits for a slow card.
+    /// Validates a changed membership (certificate, CAs, managers or address). Returns `None` if
+    /// nothing changed. The caller writes the result and passes it to [`Identity::entered`]. The
+    /// steps are separate so that a slow disk does not block readers of the identity.
     ///
     /// # Errors
-    /// When the certificate is not for this node's key and that cluster.
+    /// Fails if the certificate is not for this node's key and the given cluster.
     pub(crate) fn entry(&self, member: Membership) -> Result<Option<Entry>> {
         if self.member.as_ref() == Some(&member) {
             return Ok(None);
@@ -248,12 +246,12 @@ impl Identity {
         }))
     }
 
-    /// Takes what is on the disk now.
+    /// Installs a membership that has been written to disk.
     pub(crate) fn entered(&mut self, entry: Entry) {
         self.member = Some(entry.member);
     }
 
-    /// Both steps.
+    /// Validates, writes and installs a membership.
     #[cfg(test)]
     fn enter(&mut self, member: Membership) -> Result<()> {
         if let Some(entry) = self.entry(member)? {
@@ -263,8 +261,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Forgets the cluster, and keeps the key unless that is locked: then it
-    /// is another node.
+    /// Removes the membership. The node key is kept, unless it is locked: the node then gets a new
+    /// key and ID.
     pub(crate) fn leave(&mut self) -> Result<()> {
         let path = self.folder.join(MEMBER);
         match fs::remove_file(&path) {

@@ -10,7 +10,8 @@ const EC: &[u64] = &[1, 2, 840, 10_045, 2, 1];
 /// P-256 and P-384.
 const CURVES: [&[u64]; 2] = [&[1, 2, 840, 10_045, 3, 1, 7], &[1, 3, 132, 0, 34]];
 
-/// Reads `PRIVATE KEY`, `EC PRIVATE KEY` or `RSA PRIVATE KEY`, among other blocks too.
+/// Parses a `PRIVATE KEY`, `EC PRIVATE KEY` or `RSA PRIVATE KEY` block. Other PEM blocks are
+/// ignored.
 pub(super) fn read(pem: &str) -> Result<KeyPair> {
     let invalid = |why: &str| Error::invalid(format!("the key of the cluster's CA: {why}"));
     if pem.contains("ENCRYPTED") {

@@ -1,4 +1,4 @@
-//! A node's identity over restarts, and what is refused.
+//! Tests that a node's identity survives restarts and that invalid credentials are rejected.
 
 use super::*;
 use skep_control::model::NodeRole;
@@ -40,7 +40,7 @@ fn membership(identity: &Identity, authority: &Authority, role: NodeRole) -> Mem
 }
 
 #[test]
-fn a_node_is_the_same_after_a_restart_and_after_leaving() {
+fn node_id_survives_a_restart_and_leaving() {
     let folder = Folder::new("restart");
     let mut first = Identity::open(&folder.0).expect("opens");
     assert_eq!(first.node.as_str().len(), 25);
@@ -54,7 +54,7 @@ fn a_node_is_the_same_after_a_restart_and_after_leaving() {
     assert_eq!(second.member(), Some(&member));
     let engine = second.engine_member().expect("reads").expect("is a member");
     assert_eq!(engine.role, NodeRole::Manager);
-    // The certificate is proof of what time it is at least.
+    // The certificate gives a lower bound on the current time.
     assert!(second.clock.now() >= NOW);
 
     second.leave().expect("leaves");
@@ -64,7 +64,7 @@ fn a_node_is_the_same_after_a_restart_and_after_leaving() {
 }
 
 #[test]
-fn a_membership_counts_once_it_is_written() {
+fn a_membership_takes_effect_only_after_it_is_written() {
     let folder = Folder::new("entry");
     let mut identity = Identity::open(&folder.0).expect("opens");
     let authority = Authority::create(NOW).expect("an authority");
@@ -79,7 +79,7 @@ fn a_membership_counts_once_it_is_written() {
 }
 
 #[test]
-fn another_nodes_certificate_is_not_taken() {
+fn rejects_a_certificate_of_another_node_or_cluster() {
     let folder = Folder::new("other");
     let mut identity = Identity::open(&folder.0).expect("opens");
     let other = Folder::new("other-2");
@@ -108,9 +108,9 @@ fn a_damaged_key_is_never_replaced() {
     assert!(key.exists());
 }
 
-/// What the node was told to run does not wait for somebody to come.
+/// The node's tasks must be able to run without waiting for an operator.
 #[test]
-fn a_damaged_membership_makes_way() {
+fn a_corrupt_membership_record_is_set_aside() {
     let folder = Folder::new("member");
     drop(Identity::open(&folder.0).expect("opens"));
     let member = folder.0.join("node/member");
@@ -122,7 +122,7 @@ fn a_damaged_membership_makes_way() {
 }
 
 #[test]
-fn of_a_request_only_the_key_is_taken() {
+fn issuing_uses_only_the_key_of_a_validly_signed_csr() {
     let authority = Authority::create(NOW).expect("an authority");
     let key = NodeKey::generate().expect("a key");
     let request = key.request().expect("a request");
@@ -142,7 +142,7 @@ fn of_a_request_only_the_key_is_taken() {
     let due = certificate.renew_at() - NOW;
     assert!((LIFE.as_secs() / 2..=LIFE.as_secs() * 2 / 3).contains(&due));
 
-    // Without the key's own signature there is no request.
+    // A CSR with an invalid signature is rejected.
     let mut forged = request.clone();
     let last = forged.len() - 1;
     forged[last] ^= 1;
@@ -153,12 +153,12 @@ fn of_a_request_only_the_key_is_taken() {
             .contains("bad signing request")
     );
     assert!(Authority::asker(&[0; 5000]).is_err());
-    // An authority is nobody's identity.
+    // A CA certificate is not a valid node certificate.
     assert!(Certificate::parse(&chain[1]).is_err());
 }
 
 #[test]
-fn an_authority_comes_back_with_its_own_key_only() {
+fn a_ca_loads_only_with_its_own_key() {
     let one = Authority::create(NOW).expect("an authority");
     let two = Authority::create(NOW).expect("another");
     assert_ne!(one.digest(), two.digest());
@@ -172,9 +172,9 @@ fn an_authority_comes_back_with_its_own_key_only() {
     assert!(!info.issuer_subject.is_empty() && !info.issuer_public_key.is_empty());
 }
 
-/// An operator's own authority may be of any strings.
+/// The subject of a user-supplied CA may use various string types.
 #[test]
-fn what_one_signs_for_the_next_has_its_name_and_key() {
+fn a_cross_certificate_has_the_next_cas_subject_and_key() {
     let old = Authority::create(NOW).expect("an authority");
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key");
     let mut params = rcgen::CertificateParams::default();
@@ -204,7 +204,7 @@ fn what_one_signs_for_the_next_has_its_name_and_key() {
 }
 
 #[test]
-fn a_signature_is_the_nodes_whose_key_it_is() {
+fn verify_requires_a_matching_node_id_key_and_message() {
     let (one, two) = (NodeKey::generate(), NodeKey::generate());
     let (one, two) = (one.expect("a key"), two.expect("a key"));
     let signature = one.sign(b"text").expect("signs");
@@ -217,7 +217,7 @@ fn a_signature_is_the_nodes_whose_key_it_is() {
 }
 
 #[test]
-fn tokens_are_read_whole_or_not_at_all() {
+fn parses_a_valid_join_token_and_rejects_malformed_ones() {
     let authority = Authority::create(NOW).expect("an authority");
     let text = format!("SWMTKN-1-{}-{}", authority.digest(), "0".repeat(25));
     let token: JoinToken = text.parse().expect("parses");
@@ -238,7 +238,7 @@ fn tokens_are_read_whole_or_not_at_all() {
 }
 
 #[test]
-fn time_goes_on_from_what_was_signed() {
+fn certificate_time_advances_to_signing_times_and_persists() {
     let folder = Folder::new("clock");
     let path = folder.0.join("clock");
     let clock = Clock::open(&path);
@@ -250,9 +250,9 @@ fn time_goes_on_from_what_was_signed() {
     clock.saw(far);
     assert_eq!(clock.now(), far);
     assert_eq!(Clock::open(&path).now(), far);
-    // A card is not worn by seconds.
+    // A small advance is not written to disk.
     clock.saw(far + 10);
     assert_eq!(Clock::open(&path).now(), far);
-    // A board in 1970 is at least as late as its own program.
+    // With a wall clock in 1970, the build time is the lower bound.
     assert!(Clock::of(|| 0).now() > 1_700_000_000);
 }

@@ -1,16 +1,16 @@
-//! `SWMTKN-1-<digest of the authority>-<secret>`.
+//! Join tokens: `SWMTKN-1-<CA digest>-<secret>`.
 
 use super::base36::DIGEST_DIGITS;
 use crate::error::{Error, Result};
 use skep_control::model::ID_LEN;
 use std::str::FromStr;
 
-/// What one needs to join: whom to believe, and that one may.
+/// A join token. It identifies the CA to trust and authorizes the join.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct JoinToken {
-    /// Of the authority's certificate, 50 base-36 digits.
+    /// The digest of the CA certificate, as 50 base-36 digits.
     pub(crate) digest: String,
-    /// The whole token, as the managers compare it.
+    /// The full token, which the managers compare.
     pub(crate) text: String,
 }
 
@@ -34,7 +34,7 @@ impl FromStr for JoinToken {
                     text: text.to_owned(),
                 })
             }
-            // Docker's words; the token itself is a secret.
+            // Docker's error text. It omits the token, which is a secret.
             _ => Err(Error::invalid("invalid join token")),
         }
     }

@@ -1,29 +1,26 @@
-//! What nobody who finds the card may read: the key to the consensus log, and
-//! the node's own.
+//! Stores the node's secrets: the Raft log's encryption key and the node key.
 //!
-//! Owns `DATA/node/seal` and `DATA/node/key`. Open, they say both keys to who
-//! has the disk. Under autolock there is no `key` file, and `seal` is one
-//! sealed record of both, under the unlock key that the cluster's managers
-//! share: whole under the older one or whole under the newer, whenever the
-//! power goes. It is the file that Swarm has, too, which keeps the key to its
-//! log in the headers of its TLS key.
+//! Owns `DATA/node/seal` and `DATA/node/key`. Without autolock, both keys are readable by
+//! anyone who has the disk. With autolock there is no `key` file, and `seal` holds both keys,
+//! encrypted with the unlock key that the cluster's managers share. The file is replaced
+//! atomically, so after a power failure it is intact under either the old or the new unlock
+//! key. Swarm also uses one file: it keeps its log key in the headers of its TLS key.
 //!
 //! ```text
 //!   seal = Plain(log key) | Open { log key, older ones, version }
 //!        | Locked(nonce, ChaCha20-Poly1305 of { log key, older ones, node key, version })
 //! ```
-//! Another unlock key comes with another key to the log, for the one of before
-//! lay open, or under a key that is no secret any more. The older one stays
-//! here until nothing under it is left ([`Vault::rekeyed`]).
 //!
-//! **Invariant:** of what managers were told to do, the latest is done, by the
-//! log index that it carries: a log that lost its tail in a power cut does not
-//! turn the lock back.
+//! A new unlock key also rotates the log key, because the previous log key was stored in
+//! plain text or under a key that is no longer secret. The old log key is kept until no data
+//! is encrypted with it ([`Vault::rekeyed`]).
 //!
-//! The node's own key is its identity and stays what it is (Swarm gets itself
-//! another TLS key here). It is written over before its file goes, but a flash
-//! card may keep older cells: to who digs in those, a node that was made
-//! before autolock is a node to be removed when its card is lost.
+//! **Invariant:** the autolock setting with the highest Raft log index wins. A log that lost
+//! its tail in a power failure cannot revert the setting.
+//!
+//! The node key is the node's identity and is not rotated, unlike Swarm's TLS key. Its file
+//! is overwritten before it is removed, but flash storage may retain old blocks. If a node
+//! was created before autolock was enabled and its disk is lost, remove it from the swarm.
 
 use super::NodeKey;
 use crate::disk::{self, Durability};
@@ -36,21 +33,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Beside the node's log.
+/// The name of the secrets file in `DATA/node`.
 const SEAL: &str = "seal";
-/// The way out when that is damaged.
+/// The remedy that is reported if the `seal` file is corrupt.
 const SEAL_LOST: &str = "the key to this manager's log; move it and consensus/log away if there \
                          are other managers, who tell this one again what was in it";
 const KEY: &str = "key";
-/// Bound into what is sealed: it is nothing else.
+/// The AEAD associated data, which binds the ciphertext to this purpose.
 const PURPOSE: &[u8] = b"skep seal 1";
-/// Keys of before that are kept: each is gone a write of the log later, and a
-/// disk that takes none takes no further key either.
+/// Maximum number of old log keys. Each is dropped after the next log rewrite, and a disk that
+/// cannot rewrite the log cannot store another key either.
 const BEFORE_MAX: usize = 8;
 
 type Key = [u8; KEY_BYTES];
 
-/// What is on disk. Variants are only ever added at the end.
+/// The on-disk format. Add new variants only at the end.
 #[derive(Serialize, Deserialize)]
 enum Stored {
     Plain(Key),
@@ -59,28 +56,28 @@ enum Stored {
         before: Vec<Key>,
         version: u64,
     },
-    /// [`Secrets`], sealed.
+    /// Encrypted [`Secrets`].
     Locked(Vec<u8>),
 }
 
-/// What is sealed. Fields are only ever added at the end.
+/// The plaintext of `Stored::Locked`. Add new fields only at the end.
 #[derive(Serialize, Deserialize)]
 struct Secrets {
     log: Key,
     before: Vec<Key>,
-    /// PEM.
+    /// The node key, as PEM.
     node: String,
     version: u64,
 }
 
-/// What an open vault holds.
+/// The contents of an unlocked vault.
 #[derive(Clone)]
 struct Open {
     log: LogKeys,
     node: Arc<NodeKey>,
-    /// What was obeyed last.
+    /// The autolock setting that was applied last.
     lock: Lock,
-    /// The version that the disk has.
+    /// The version of the setting that is stored on disk.
     stored: u64,
 }
 
@@ -88,23 +85,23 @@ struct Open {
 #[derive(Clone)]
 pub(crate) struct Vault {
     folder: PathBuf,
-    /// `None`: locked.
+    /// `None` while the vault is locked.
     open: Option<Open>,
 }
 
 impl Vault {
-    /// Opens what is not locked, and makes keys where there are none yet.
-    /// `folder` is `DATA/node`. Blocks on the disk.
+    /// Opens the vault in `folder`, which is `DATA/node`, and generates any missing keys. An
+    /// encrypted vault stays locked. Blocks on the disk.
     ///
     /// # Errors
-    /// When a file cannot be read, made or is damaged. A damaged key is never
-    /// replaced silently: that would be another node.
+    /// Fails if a file is corrupt or cannot be read or created. A corrupt key is never replaced
+    /// silently, because that would change the node's identity.
     pub(super) fn open(folder: &Path) -> Result<Self> {
         let folder = folder.to_owned();
         let stored = disk::read_record(&folder.join(SEAL)).map_err(|e| e.within(SEAL_LOST))?;
         let (log, version) = match stored {
             Some(Stored::Locked(_)) => {
-                // Left by a power cut just when it was locked.
+                // A power failure during locking may have left the plaintext key behind.
                 wipe(&folder.join(KEY))?;
                 return Ok(Self { folder, open: None });
             }
@@ -137,20 +134,20 @@ impl Vault {
         self.open.as_ref().map(|open| &open.node)
     }
 
-    /// The keys to the consensus log; `None`: it is locked.
+    /// Returns the Raft log's encryption keys, or `None` if the vault is locked.
     pub(super) fn log_keys(&self) -> Option<&LogKeys> {
         self.open.as_ref().map(|open| &open.log)
     }
 
-    /// What it is under now; `None`: it is locked.
+    /// Returns the current autolock setting, or `None` if the vault is locked.
     pub(crate) fn lock(&self) -> Option<&Lock> {
         self.open.as_ref().map(|open| &open.lock)
     }
 
-    /// Opens it in memory; the disk stays as it is. Blocks on the disk.
+    /// Decrypts the secrets into memory, without changing the disk. Blocks on the disk.
     ///
     /// # Errors
-    /// Docker's words for a wrong key.
+    /// Returns Docker's error message for a wrong key.
     pub(super) fn unlock(&mut self, key: &UnlockKey) -> Result<()> {
         let path = self.folder.join(SEAL);
         let Some(Stored::Locked(mut sealed)) = disk::read_record(&path)? else {
@@ -169,14 +166,13 @@ impl Vault {
         Ok(())
     }
 
-    /// Forgets what [`Vault::unlock`] has opened.
+    /// Drops the secrets that [`Vault::unlock`] decrypted.
     pub(super) fn lock_again(&mut self) {
         self.open = None;
     }
 
-    /// Makes the disk what it is to be; durable when it returns. Returns what
-    /// the log is to be sealed with from now on, if that is another key.
-    /// Nothing is written when nothing changes. Blocks on the disk.
+    /// Applies an autolock setting and stores it durably. Returns the new log key, if it was
+    /// rotated. Writes nothing if nothing changes. Blocks on the disk.
     pub(crate) fn obey(&mut self, lock: &Lock) -> Result<Option<LogKey>> {
         let Some(open) = &mut self.open else {
             return Ok(None);
@@ -205,7 +201,7 @@ impl Vault {
         Ok(is_other.then_some(now))
     }
 
-    /// The whole log is sealed with `key`: older ones go. Blocks on the disk.
+    /// Drops the old log keys, now that the whole log is encrypted with `key`. Blocks on the disk.
     pub(crate) fn rekeyed(&mut self, key: &LogKey) -> Result<()> {
         let is_last = |open: &&Open| open.log.now == *key && !open.log.before.is_empty();
         let Some(open) = self.open.as_ref().filter(is_last) else {
@@ -219,7 +215,7 @@ impl Vault {
         Ok(())
     }
 
-    /// Gives up what nobody can open: this is another node from now on.
+    /// Discards the locked secrets and generates new keys, which gives the node a new identity.
     /// Blocks on the disk.
     pub(super) fn forget(&mut self) -> Result<()> {
         let next = Open {
@@ -234,14 +230,15 @@ impl Vault {
 }
 
 impl Open {
-    /// The same, durable.
+    /// Writes the vault durably, and returns it with `stored` updated.
     fn written(mut self, folder: &Path) -> Result<Self> {
         self.write(folder)?;
         self.stored = self.lock.version;
         Ok(self)
     }
 
-    /// What is to be read without the other file is written first.
+    /// Writes both files, in an order that keeps the node key recoverable after a crash between
+    /// them.
     fn write(&self, folder: &Path) -> Result<()> {
         let (log, version) = (*self.log.now.bytes(), self.lock.version);
         let before: Vec<Key> = self.log.before.iter().map(|key| *key.bytes()).collect();
@@ -288,8 +285,8 @@ fn cipher(key: &UnlockKey) -> Result<LessSafeKey> {
         .map_err(|_| Error::internal("the unlock key is no key"))
 }
 
-/// Nonce, ciphertext and tag. The nonce is of chance: a key seals a few
-/// records a year.
+/// Encrypts the secrets and returns the nonce, ciphertext and tag. A random nonce is safe because a
+/// key encrypts only a few records per year.
 fn sealed(key: &UnlockKey, secrets: &Secrets) -> Result<Vec<u8>> {
     let mut body = postcard::to_stdvec(secrets).map_err(|e| failure(&e))?;
     let nonce: [u8; NONCE_LEN] = random()?;
@@ -311,7 +308,7 @@ fn unsealed(key: &UnlockKey, sealed: &mut [u8]) -> Result<Secrets> {
     postcard::from_bytes(opened).map_err(|e| failure(&e))
 }
 
-/// Docker's words.
+/// Returns Docker's error for a wrong unlock key.
 pub(crate) fn wrong_key() -> Error {
     Error::unauthorized("swarm could not be unlocked: invalid key provided")
 }
@@ -320,7 +317,7 @@ fn failure(error: &dyn std::fmt::Display) -> Error {
     Error::internal(format!("sealed keys of this node: {error}"))
 }
 
-/// Removes a file, and what it says as far as the medium lets one.
+/// Overwrites a file with zeros and removes it. The storage device may still retain old data.
 fn wipe(path: &Path) -> Result<()> {
     let failed = |e: &std::io::Error| disk::failure("wipe", path, e);
     match fs::metadata(path) {
@@ -341,7 +338,7 @@ fn wipe(path: &Path) -> Result<()> {
     gone.map_err(|e| failed(&e))
 }
 
-/// From the operating system's source.
+/// Returns random bytes from the operating system.
 fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

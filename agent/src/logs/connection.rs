@@ -1,4 +1,4 @@
-//! A connection to a log server, plain or encrypted. Nothing here waits.
+//! A non-blocking connection to a log server, with or without TLS.
 
 use rustix::event::PollFlags;
 use rustix::io::Errno;
@@ -8,25 +8,24 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-/// Turns at reading and writing in one go: a server that talks without end is
-/// not listened to without end.
+/// Maximum read and write rounds per call, so that a server that never stops sending cannot stall
+/// the caller.
 const TURNS_MAX: usize = 16;
-/// A server that has not proven itself by then never will: what listens there may
-/// take all, and say nothing.
+/// Timeout for the TLS handshake. The peer may accept data and never respond.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Neither waits nor ends the process when the server is gone.
+/// Send flags: never block, and raise no SIGPIPE if the server has disconnected.
 const AT_ONCE: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 
 pub(super) struct Connection {
     socket: OwnedFd,
-    /// `None`: a plain one.
+    /// `None` for a connection without TLS.
     tls: Option<Box<ClientConnection>>,
-    /// By then the server is to have proven itself, if it has to.
+    /// The deadline for the TLS handshake.
     proven_by: Instant,
 }
 
 impl Connection {
-    /// `socket` does not block, and may still be connecting.
+    /// Wraps a non-blocking `socket`, which may still be connecting.
     pub(super) fn new(socket: OwnedFd, tls: Option<ClientConnection>) -> Self {
         Self {
             socket,
@@ -35,7 +34,8 @@ impl Connection {
         }
     }
 
-    /// Sends as much as is taken now; `AGAIN` when that is nothing.
+    /// Sends as much of `data` as possible without blocking. Fails with `AGAIN` if nothing can be
+    /// sent.
     pub(super) fn send(&mut self, data: &[u8]) -> rustix::io::Result<usize> {
         self.carry()?;
         let Some(tls) = &mut self.tls else {
@@ -52,7 +52,7 @@ impl Connection {
         Ok(taken)
     }
 
-    /// Moves what is encrypted, both ways, as far as it goes.
+    /// Reads and writes pending TLS records, as far as possible without blocking.
     pub(super) fn carry(&mut self) -> rustix::io::Result<()> {
         let Some(tls) = &mut self.tls else {
             return Ok(());
@@ -69,11 +69,11 @@ impl Connection {
                 Some(0) => return Err(Errno::CONNRESET),
                 Some(_) => {
                     if tls.process_new_packets().is_err() {
-                        // The server is told why, if it still listens.
+                        // Try to send the TLS alert.
                         let _ = tls.write_tls(&mut socket);
                         return Err(Errno::PROTO);
                     }
-                    // No log server has anything to say.
+                    // Discard application data, because log servers send no responses.
                     let _ = io::copy(&mut tls.reader(), &mut io::sink());
                 }
             }
@@ -81,15 +81,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Some of what was taken has not left yet.
+    /// Returns whether TLS has buffered data that is not yet written to the socket.
     pub(super) fn is_behind(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
-    /// What is to be ready before any more can be sent.
+    /// Returns the socket and the poll event to wait for before sending more.
     pub(super) fn blocked(&self) -> (BorrowedFd<'_>, PollFlags) {
         let flags = match &self.tls {
-            // The server's turn in the handshake.
+            // The handshake is waiting for the server.
             Some(tls) if !tls.wants_write() => PollFlags::IN,
             _ => PollFlags::OUT,
         };
@@ -98,7 +98,7 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// An encrypted one has an end of its own, without which it looks cut off.
+    /// Sends the TLS `close_notify` alert, without which the stream would appear truncated.
     fn drop(&mut self) {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
@@ -107,7 +107,7 @@ impl Drop for Connection {
     }
 }
 
-/// A socket that does not block, for the encrypted side.
+/// Adapts a non-blocking socket to `Read` and `Write`, for rustls.
 struct Socket<'a>(BorrowedFd<'a>);
 
 impl Read for Socket<'_> {
@@ -126,7 +126,7 @@ impl Write for Socket<'_> {
     }
 }
 
-/// `None`: not now.
+/// Maps `EAGAIN` and `EINTR` to `None`.
 fn now(done: io::Result<usize>) -> rustix::io::Result<Option<usize>> {
     match done.map_err(|e| errno(&e)) {
         Ok(count) => Ok(Some(count)),
@@ -146,7 +146,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     #[test]
-    fn a_server_that_says_nothing_is_given_up() {
+    fn the_handshake_times_out_if_the_server_never_responds() {
         let (socket, _server) = UnixStream::pair().unwrap();
         socket.set_nonblocking(true).unwrap();
         let trust = Trust {

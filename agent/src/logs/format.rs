@@ -1,33 +1,34 @@
-//! Bytes of a record.
+//! The binary format of a log record.
 //!
 //! ```text
 //! length u32 │ checksum u32 │ time i64 │ flags u8 │ data … │ length u32
 //! ```
-//! Little endian. `length` counts time, flags and data; the checksum is over
-//! those. The length stands at both ends, so that the last lines are found
-//! without reading the first, and a tail that a crash has cut off is seen.
+//!
+//! All integers are little-endian. `length` and the checksum cover time, flags and data. The
+//! length is stored at both ends, so that the log can be read backwards, and so that a tail
+//! truncated by a crash is detected.
 
 use super::Entry;
 
-/// Bytes of one record's data: where Docker cuts a line in two.
+/// Maximum data bytes per record. Docker splits lines at the same size.
 pub(crate) const LINE_BYTES_MAX: usize = 16 * 1024;
 
-/// Before the data: length, checksum, time, flags.
+/// Bytes before the data: length, checksum, time and flags.
 pub(super) const HEADER: usize = 4 + 4 + 8 + 1;
-/// After it: length.
+/// Bytes after the data: the length.
 pub(super) const TRAILER: usize = 4;
-/// What `length` counts beside the data.
+/// Bytes that `length` covers besides the data: time and flags.
 const COUNTED: usize = 9;
 
 const STDERR: u8 = 1;
 const PARTIAL: u8 = 2;
 
-/// Bytes of a record with so much data.
+/// Returns the total size of a record with `data` bytes of data.
 pub(super) fn size(data: usize) -> usize {
     HEADER + data + TRAILER
 }
 
-/// A sum that a torn or stale tail does not have by chance (FNV-1a).
+/// Computes the FNV-1a checksum that detects a torn or stale tail.
 fn checksum(time: [u8; 8], flags: u8, data: &[u8]) -> u32 {
     let all = time.iter().chain(std::iter::once(&flags)).chain(data);
     all.fold(0x811c_9dc5, |sum, byte| {
@@ -48,16 +49,15 @@ pub(super) fn encode(to: &mut Vec<u8>, time: i64, stderr: bool, partial: bool, d
     to.extend(length);
 }
 
-/// Bytes of the data of the record whose length field is here; `None` when
-/// there cannot be one.
+/// Returns the data length encoded in a record's length field, or `None` if the field is invalid.
 pub(super) fn data_length(field: &[u8]) -> Option<usize> {
     let length = u32::from_le_bytes(field.get(..4)?.try_into().ok()?) as usize;
     let data = length.checked_sub(COUNTED)?;
     (data <= LINE_BYTES_MAX).then_some(data)
 }
 
-/// The record at the start of `bytes`, and its size; `None` when it is not
-/// whole.
+/// Decodes the record at the start of `bytes`, and returns it with its size. Returns `None` if it
+/// is truncated or corrupt.
 pub(super) fn decode(bytes: &[u8]) -> Option<(Entry, usize)> {
     let data = data_length(bytes)?;
     let sum = u32::from_le_bytes(bytes.get(4..8)?.try_into().ok()?);
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_comes_back_and_damage_is_seen() {
+    fn a_record_round_trips_and_corruption_is_detected() {
         let mut bytes = Vec::new();
         encode(&mut bytes, -5, true, true, b"half a line");
         let (entry, length) = decode(&bytes).unwrap();

@@ -1,4 +1,4 @@
-//! What the disk says, when, and to whom.
+//! Tests which secrets are readable on disk, with and without autolock.
 
 use super::super::node_id;
 use super::*;
@@ -25,7 +25,7 @@ impl Folder {
         self.0.join(file).exists()
     }
 
-    /// Some file has these bytes, as they are or as JSON has them.
+    /// Returns whether any file contains `secret`, as raw bytes or as a JSON array.
     fn tells(&self, secret: &[u8]) -> bool {
         let json = serde_json::to_vec(secret).expect("JSON");
         let json = &json[1..json.len() - 1];
@@ -66,7 +66,7 @@ fn keys(vault: &Vault) -> LogKeys {
 }
 
 #[test]
-fn keys_are_made_once_and_for_root_only() {
+fn keys_are_generated_once_with_mode_0600() {
     let (one, other) = (Folder::new("a"), Folder::new("b"));
     let first = one.open();
     let again = one.open();
@@ -84,7 +84,7 @@ fn keys_are_made_once_and_for_root_only() {
 }
 
 #[test]
-fn a_locked_disk_tells_nothing_without_the_key() {
+fn a_locked_vault_reveals_no_secret_without_the_unlock_key() {
     let folder = Folder::new("locked");
     let mut vault = folder.open();
     let (name, before) = (node(&vault), keys(&vault).now);
@@ -108,7 +108,7 @@ fn a_locked_disk_tells_nothing_without_the_key() {
     found.unlock(&unlock(1)).unwrap();
     assert_eq!(node(&found), name);
     assert_eq!(keys(&found), keys(&vault));
-    // The log is written anew: what lay open before opens nothing.
+    // Once the log is re-encrypted, the previously exposed key is dropped.
     found.rekeyed(&before).unwrap();
     assert_eq!(keys(&found).before.len(), 1, "that was an older one");
     found.rekeyed(&fresh).unwrap();
@@ -139,7 +139,7 @@ fn the_latest_change_wins() {
     assert_eq!(found.obey(&open_at(8)).unwrap(), None);
     let open = folder.open();
     assert_eq!((node(&open), keys(&open)), (name, keys(&found)));
-    // Another cluster begins to count anew.
+    // Versions restart from zero for another cluster.
     let mut open = folder.open();
     assert_eq!(open.obey(&under(3, 2)).unwrap(), None);
     open.obey(&open_at(0)).unwrap();
@@ -165,26 +165,26 @@ fn nothing_is_written_when_nothing_changes() {
 }
 
 #[test]
-fn a_power_cut_between_the_two_files_does_no_harm() {
+fn survives_a_power_failure_between_writing_the_two_files() {
     let folder = Folder::new("cut");
     let mut vault = folder.open();
     let name = node(&vault);
     let plain = fs::read(folder.0.join(KEY)).unwrap();
     vault.obey(&under(1, 5)).unwrap();
-    // The node's key was there still, or there already: sealed is sealed.
+    // A crash during a change can leave the plaintext key beside a locked `seal`, which wins.
     fs::write(folder.0.join(KEY), &plain).unwrap();
     let mut found = folder.open();
     assert!(found.node_key().is_none() && !folder.has(KEY));
     found.unlock(&unlock(1)).unwrap();
     assert_eq!(node(&found), name);
-    // Cut short, or of a worn card: damage is told apart from a wrong key.
+    // A truncated file is reported as corrupt, and not as a wrong key.
     let sealed = fs::read(folder.0.join(SEAL)).unwrap();
     fs::write(folder.0.join(SEAL), &sealed[..sealed.len() / 2]).unwrap();
     assert!(Vault::open(&folder.0).is_err());
 }
 
 #[test]
-fn who_gives_up_its_keys_is_another_node() {
+fn discarding_locked_keys_changes_the_node_id() {
     let folder = Folder::new("forget");
     let mut vault = folder.open();
     let name = node(&vault);
