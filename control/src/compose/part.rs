@@ -16,6 +16,10 @@ pub(super) trait Part: Sized + Default {
 
     /// Merges a later file's part into this one. An empty value does not override.
     fn lay_over(&mut self, over: Self);
+    /// Merges a value that the later file is known to state, so that even an empty one may win.
+    fn lay_stated_over(&mut self, over: Self) {
+        self.lay_over(over);
+    }
 
     /// Resets the value at `path`. Resets the whole part if the path is empty or the part has no
     /// named children.
@@ -180,13 +184,18 @@ impl Part for i64 {
     }
 }
 
-/// A count. Unlike other numbers, 0 overrides an earlier file's value, because zero replicas is a
-/// valid request.
+/// A count. In an `Option`, 0 overrides an earlier file's value, because zero replicas is a valid
+/// request. Elsewhere 0 means that the file did not set the field.
 impl Part for u64 {
     fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
         node.count()
     }
     fn lay_over(&mut self, over: Self) {
+        if over != 0 {
+            *self = over;
+        }
+    }
+    fn lay_stated_over(&mut self, over: Self) {
         *self = over;
     }
     fn is_empty(&self) -> bool {
@@ -207,7 +216,7 @@ impl<T: Part> Part for Option<T> {
     }
     fn lay_over(&mut self, over: Self) {
         match (self.as_mut(), over) {
-            (Some(part), Some(over)) => part.lay_over(over),
+            (Some(part), Some(over)) => part.lay_stated_over(over),
             (None, over) => *self = over,
             (Some(_), None) => {}
         }

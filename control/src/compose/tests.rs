@@ -239,6 +239,16 @@ fn a_later_file_can_reset_and_override_a_schedule() {
     }
 }
 
+#[test]
+fn a_later_file_keeps_counts_that_it_does_not_state() {
+    let one = "services: {web: {image: web, deploy: {replicas: 3, placement: {max_replicas_per_node: 2}}}}";
+    let other = "services: {web: {deploy: {replicas: 0}}}";
+    let loaded = load(&[one, other]).expect("both are valid");
+    let deploy = &loaded.stack.services["web"].deploy;
+    assert_eq!(deploy.replicas, Some(0));
+    assert_eq!(deploy.placement.max_replicas_per_node, 2);
+}
+
 /// Covers cases in which Docker's client drops values when it merges files.
 #[test]
 fn merging_loses_nothing() {
