@@ -197,6 +197,15 @@ fn whiteouts_are_converted_to_the_overlayfs_format() {
 }
 
 #[test]
+fn a_file_below_a_whiteout_starts_a_new_directory() {
+    let folder = tempfile::tempdir().unwrap();
+    let lower = Tar::new().folder("a/").file("a/old", "").done();
+    let upper = Tar::new().file(".wh.a", "").file("a/b/new", "").done();
+    let dirs = unpacked(folder.path(), &[lower, upper]);
+    assert_eq!(overlay(folder.path(), &dirs), ["a", "a/b", "a/b/new"]);
+}
+
+#[test]
 fn an_opaque_root_hides_all_lower_layers() {
     let folder = tempfile::tempdir().unwrap();
     let lower = Tar::new().folder("a/").file("a/x", "").file("b", "").done();

@@ -117,7 +117,7 @@ impl Tree {
             return Ok(fd);
         }
         match self.root.folder(place) {
-            Err(Errno::NOENT) => self.imply(place),
+            Err(Errno::NOENT | Errno::NOTDIR) => self.imply(place),
             result => result.map_err(|e| parent_error(place, e)),
         }
     }
@@ -128,10 +128,18 @@ impl Tree {
             let here = place.get(..=depth).unwrap_or(place);
             above = match self.root.folder(here) {
                 Ok(fd) => fd,
+                // The layer deletes the lower directory and starts a new one.
+                Err(Errno::NOTDIR) if is_whiteout(above.as_fd(), name) => {
+                    rustix::fs::unlinkat(&above, name.as_slice(), AtFlags::empty())?;
+                    let mode = Mode::from_raw_mode(IMPLIED_MODE);
+                    rustix::fs::mkdirat(&above, name.as_slice(), mode)?;
+                    let made = self.root.folder(here).map_err(|e| parent_error(here, e))?;
+                    rustix::fs::fchmod(&made, mode)?;
+                    rustix::fs::fsetxattr(&made, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+                    made
+                }
+                Err(Errno::NOTDIR) => return Err(parent_error(place, Errno::NOTDIR)),
                 Err(Errno::NOENT) => {
-                    if is_whiteout(above.as_fd(), name) {
-                        rustix::fs::unlinkat(&above, name.as_slice(), AtFlags::empty())?;
-                    }
                     let mode = Mode::from_raw_mode(IMPLIED_MODE);
                     rustix::fs::mkdirat(&above, name.as_slice(), mode)
                         .map_err(|e| parent_error(here, e))?;
