@@ -50,10 +50,11 @@ pub fn nano_cpus(text: &str) -> Result<i64, String> {
         if b == 0 {
             return Err(invalid());
         }
-        if a * 1_000_000_000 % b != 0 {
+        let nanos = a.checked_mul(1_000_000_000).ok_or_else(invalid)?;
+        if nanos % b != 0 {
             return Err("value is too precise".to_owned());
         }
-        return i64::try_from(a * 1_000_000_000 / b).map_err(|_| invalid());
+        return i64::try_from(nanos / b).map_err(|_| invalid());
     }
     let (sign, digits) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
@@ -233,6 +234,7 @@ mod tests {
     fn parses_cpu_shares_exactly() {
         assert_eq!(nano_cpus("0.5"), Ok(500_000_000));
         assert_eq!(nano_cpus("1/4"), Ok(250_000_000));
+        assert!(nano_cpus(&format!("{}/2", "9".repeat(32))).is_err());
         assert_eq!(nano_cpus("2"), Ok(2_000_000_000));
         assert_eq!(
             nano_cpus("abc"),

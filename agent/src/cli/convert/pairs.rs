@@ -80,7 +80,7 @@ fn file(path: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>,
     let read = || -> std::io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         std::fs::File::open(path)?
-            .take(FILE_BYTES_MAX)
+            .take(FILE_BYTES_MAX + 1)
             .read_to_end(&mut bytes)?;
         Ok(bytes)
     };
@@ -93,6 +93,11 @@ fn file(path: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>,
             _ => format!("open {path}: {text}"),
         }
     })?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!(
+            "invalid env file ({path}): it is larger than {FILE_BYTES_MAX} bytes"
+        ));
+    }
     lines(path, &bytes, own)
 }
 
@@ -158,6 +163,11 @@ mod tests {
             variable("=x", &own),
             Err("invalid environment variable: =x".into())
         );
+    }
+
+    #[test]
+    fn an_oversized_file_is_refused_and_not_truncated() {
+        assert!(file("/dev/zero", &own).unwrap_err().contains("larger than"));
     }
 
     #[test]

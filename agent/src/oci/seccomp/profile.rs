@@ -8,6 +8,9 @@ use crate::error::{Error, Result};
 use crate::oci::capabilities::Capabilities;
 use serde::Deserialize;
 
+/// Most conditions in one rule. A BPF jump over the rule must fit in eight bits.
+const CONDITIONS_MAX: usize = 32;
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Document {
@@ -71,6 +74,11 @@ pub(crate) fn parse(text: &str, capabilities: Capabilities) -> Result<Profile> {
             calls.push(entry.name);
         }
         let conditions = entry.args.unwrap_or_default();
+        if conditions.len() > CONDITIONS_MAX {
+            return Err(Error::invalid(format!(
+                "the seccomp rule for {calls:?} has more than {CONDITIONS_MAX} args: split it"
+            )));
+        }
         rules.push(Rule {
             calls,
             action: action(&entry.action, entry.errno_ret)?,
@@ -189,6 +197,10 @@ mod tests {
     #[test]
     fn invalid_profile_is_rejected_with_the_reason() {
         let message = |text: &str| parse(text, Capabilities(0)).unwrap_err().message;
+        let args = [r#"{"index": 0, "value": 1, "op": "SCMP_CMP_GE"}"#; 64].join(",");
+        let rule = format!(r#"{{"name": "read", "action": "SCMP_ACT_ALLOW", "args": [{args}]}}"#);
+        let long = format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{rule}]}}"#);
+        assert!(message(&long).contains("split it"));
         assert!(message("{").starts_with("Decoding seccomp profile failed"));
         assert!(message(r#"{"defaultAction": "SCMP_ACT_SING"}"#).contains("SCMP_ACT_SING"));
     }
