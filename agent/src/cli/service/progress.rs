@@ -34,7 +34,7 @@ const START_FAILURE: &str = "unable to start container process: ";
 /// Returns a state's 1-based position in the task lifecycle, or 0 if it is unknown. Terminal states
 /// come after `running`.
 fn step(state: &str) -> i64 {
-    const STATES: [&str; 14] = [
+    const STATES: [&str; 15] = [
         "new",
         "allocated",
         "pending",
@@ -49,6 +49,7 @@ fn step(state: &str) -> i64 {
         "failed",
         "rejected",
         "remove",
+        "orphaned",
     ];
     STATES
         .iter()
@@ -563,6 +564,7 @@ mod tests {
     #[test]
     fn states_are_in_order() {
         assert!(step("preparing") < step("running") && step("running") < step("complete"));
+        assert!(is_terminal("orphaned"));
         assert!(is_terminal("failed") && !is_terminal("running") && step("nonsense") == 0);
         assert_eq!(step("running"), STEPS);
     }
