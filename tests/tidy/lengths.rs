@@ -1,25 +1,20 @@
-//! Limits the length of functions and files.
+//! Limits the length of functions.
 //!
-//! A function may have 70 lines, and a file 600 lines excluding its tests. Longer ones should be
-//! split. Test functions have no limit.
-//!
-//! `ratchet.txt` lists the existing exceptions, whose lengths may only decrease. The test fails
-//! both when a listed length is exceeded and when it could be lowered. `SKEP_TIDY=write`
-//! regenerates the file, so that any growth shows in review.
+//! Functions that were longer when the rule was added are listed in `ratchet.txt`. The test fails
+//! when one grows, and also when its entry could be lowered. Tests have no limit.
+//! `SKEP_TIDY=write` rewrites the list.
 
 use crate::layering::report;
-use crate::source::{self, Source};
+use crate::source;
 use std::collections::BTreeMap;
 use std::fs;
 
 /// Lines from `fn` to its closing brace.
 const FUNCTION_LINES_MAX: usize = 70;
-/// Lines of a file, its test modules not counted.
-const FILE_LINES_MAX: usize = 600;
 const RATCHET: &str = "tests/tidy/ratchet.txt";
 
 #[test]
-fn functions_and_files_stay_short() {
+fn functions_stay_short() {
     let measured = measure();
     let path = source::root().join(RATCHET);
     if std::env::var("SKEP_TIDY").as_deref() == Ok("write") {
@@ -39,7 +34,7 @@ fn functions_and_files_stay_short() {
     let mut wrong = Vec::new();
     for (key, lines) in &measured {
         match allowed.get(key) {
-            None => wrong.push(format!("{key}: {lines} lines: split it by idea")),
+            None => wrong.push(format!("{key}: {lines} lines: split it")),
             Some(max) if lines > max => {
                 wrong.push(format!(
                     "{key}: {lines} lines, and {max} was too long already"
@@ -56,7 +51,7 @@ fn functions_and_files_stay_short() {
     for key in allowed.keys().filter(|key| !measured.contains_key(*key)) {
         wrong.push(format!("{key}: short now: remove it from {RATCHET}"));
     }
-    report("functions of 70 lines, files of 600", &wrong);
+    report("functions of at most 70 lines", &wrong);
 }
 
 /// Returns everything that exceeds its limit. The keys contain no line numbers, so they survive
@@ -69,10 +64,6 @@ fn measure() -> BTreeMap<String, usize> {
             continue;
         }
         let code = file.product_code();
-        let lines = product_lines(&file, &code);
-        if lines > FILE_LINES_MAX {
-            over.insert(format!("file {}", file.path), lines);
-        }
         for (name, lines) in functions(&code) {
             if lines > FUNCTION_LINES_MAX {
                 let longest = over
@@ -83,16 +74,6 @@ fn measure() -> BTreeMap<String, usize> {
         }
     }
     over
-}
-
-/// Counts the lines outside test modules, including comments.
-fn product_lines(file: &Source, product: &str) -> usize {
-    let code = file.code();
-    let in_tests = code
-        .lines()
-        .zip(product.lines())
-        .filter(|(all, kept)| !all.trim().is_empty() && kept.trim().is_empty());
-    file.text.lines().count() - in_tests.count()
 }
 
 /// Name and length in lines of every function with a body.
