@@ -4,15 +4,15 @@
 //! Invariant: a response is released only after the state that it depends on is durable, and a step
 //! only after the record that it must not outlive.
 
-mod agree;
-mod behind;
-mod hear;
-mod lead;
+mod gossip_input;
+mod leader;
 mod lock;
+mod log_version;
 mod manager;
-mod member;
-mod members;
+mod node_session;
 mod outage;
+mod raft_membership;
+mod replication;
 mod restrict;
 mod route;
 mod start;
@@ -31,7 +31,7 @@ pub use crate::seal::{KEY_BYTES, LogKey, LogKeys};
 pub use crate::view::View;
 pub use crate::wire::{Contact, Heard, Message, Peer};
 pub use crate::worker::{Observation, Step};
-pub use hear::KeySource;
+pub use gossip_input::KeySource;
 
 use crate::access::Restrictions;
 use crate::consensus::{Consensus as Quorum, Record};
@@ -49,8 +49,8 @@ use crate::touched::Touched;
 use crate::wire::Bulletin;
 use crate::worker::{Moment, NodeRecord, Worker};
 use manager::Manager;
-use member::Led;
-use members::Leaving;
+use node_session::Led;
+use raft_membership::Leaving;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use work::Waiting;
 
@@ -443,7 +443,7 @@ impl Engine {
 
     /// Runs all subsystems until none makes progress, then collects their effects.
     fn settle(&mut self, at: Moment, effects: &mut Effects) {
-        if self.lead().and_then(lead::Lead::directory_due).is_some() {
+        if self.lead().and_then(leader::Lead::directory_due).is_some() {
             self.concern(at, &crate::assign::Concerned::default());
         }
         loop {
@@ -480,7 +480,7 @@ impl Engine {
             self.worker.due(),
             manager,
             told,
-            self.lead().and_then(lead::Lead::directory_due),
+            self.lead().and_then(leader::Lead::directory_due),
             report,
             self.reach.due(),
             self.leaving_due(),

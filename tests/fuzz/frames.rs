@@ -3,17 +3,17 @@
 //! a reply that is not itself a request.
 #![no_main]
 
-#[path = "../../agent/src/network/answers.rs"]
-mod answers;
+#[path = "../../agent/src/network/neighbor_proxy.rs"]
+mod neighbor_proxy;
 
-use answers::Talk;
 use libfuzzer_sys::fuzz_target;
+use neighbor_proxy::Talk;
 use skep_control::frames::{FRAME_MAX, Reader, datagrams};
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Some(Talk::Question(question)) = answers::read(bytes) {
+    if let Some(Talk::Question(question)) = neighbor_proxy::read(bytes) {
         let answer = question.answer([2, 0x42, 10, 0, 1, 6]);
-        assert_eq!(answers::read(&answer), Some(Talk::Other));
+        assert_eq!(neighbor_proxy::read(&answer), Some(Talk::Other));
     }
     let mut reader = Reader::default();
     // Each datagram has a one-byte length prefix, so that one input can hold several fragments.

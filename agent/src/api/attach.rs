@@ -6,7 +6,7 @@
 
 use super::call::Call;
 use super::networks::{all, find};
-use super::pass_on;
+use super::proxy;
 use super::query::escape;
 use super::reply::{Reply, created, no_content};
 use super::router::{Place, Router};
@@ -198,7 +198,7 @@ pub(super) async fn connect<B: Backend>(
         addresses: chosen.collect::<Result<_>>()?,
     };
     let body = serde_json::to_value(&attach).unwrap_or_default();
-    let addresses = match pass_on::ask(node, Method::POST, ATTACHMENTS, Some(&body)).await? {
+    let addresses = match proxy::ask(node, Method::POST, ATTACHMENTS, Some(&body)).await? {
         Some(addresses) => serde_json::from_slice(&addresses)
             .map_err(|e| Error::internal(format!("the leader's answer: {e}")))?,
         None => ask_here(node, attach).await?,
@@ -246,7 +246,7 @@ pub(super) async fn give_back<B: Backend>(
     let query = network.map(|id| format!("?network={}", escape(id.as_str())));
     let query = query.unwrap_or_default();
     let uri = format!("{ATTACHMENTS}/{}{query}", escape(container.as_str()));
-    let told = match pass_on::ask(node, Method::DELETE, &uri, None).await {
+    let told = match proxy::ask(node, Method::DELETE, &uri, None).await {
         Ok(Some(_)) => Ok(()),
         Ok(None) => leave_here(node, container.clone(), network.map(|id| id.0.clone())).await,
         Err(error) => Err(error),

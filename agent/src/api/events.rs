@@ -2,7 +2,7 @@
 
 use super::call::Call;
 use super::filters::Filters;
-use super::pass_on;
+use super::proxy;
 use super::query::escape;
 use super::reply::{self, Reply};
 use super::router::Router;
@@ -195,7 +195,7 @@ impl<B: Backend> Watch<B> {
             time("since", Some(*since)),
             time("until", self.until)
         );
-        match pass_on::fetch(&self.node, &uri).await {
+        match proxy::fetch(&self.node, &uri).await {
             // This node became the leader or left the swarm, so its own event log applies.
             Ok(None) => return None,
             Ok(Some(answered)) => self.lines = answered.into_stream().await.ok(),

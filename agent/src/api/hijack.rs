@@ -7,7 +7,7 @@
 //! own stream.
 
 use super::call::Call;
-use super::gone::gone;
+use super::disconnect::gone;
 use super::reply::{self, Reply};
 
 use super::stream::{content_type, encode};

@@ -11,19 +11,18 @@ mod attach;
 mod body;
 mod call;
 mod containers;
+mod disconnect;
 mod escape;
 mod events;
 mod exec;
 mod filters;
-mod gone;
 mod hijack;
 mod ignored;
 mod images;
 mod networks;
 mod overlay;
-mod pass_on;
+mod proxy;
 mod query;
-mod refused;
 mod reply;
 mod router;
 mod server;
@@ -32,6 +31,7 @@ mod stream;
 mod swarm;
 mod system;
 mod time;
+mod unsupported;
 mod volumes;
 
 use crate::backend::Backend;
@@ -49,7 +49,7 @@ pub(crate) const API_VERSION_MIN: &str = "1.24";
 fn router<B: Backend>() -> Router<B> {
     let mut router = Router::new();
     system::routes(&mut router);
-    refused::routes(&mut router);
+    unsupported::routes(&mut router);
     containers::routes(&mut router);
     exec::routes(&mut router);
     swarm::routes(&mut router);
@@ -59,7 +59,7 @@ fn router<B: Backend>() -> Router<B> {
     volumes::routes(&mut router);
     router.at(Place::Each, |router| {
         events::routes(router);
-        pass_on::routes(router);
+        proxy::routes(router);
     });
     router
 }

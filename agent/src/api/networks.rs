@@ -5,7 +5,7 @@ use super::attach;
 use super::call::Call;
 use super::filters::Filters;
 use super::overlay;
-use super::pass_on;
+use super::proxy;
 use super::query::escape;
 use super::reply::{self, Reply, created, empty, no_content};
 use super::router::{Place, Router};
@@ -75,7 +75,7 @@ pub(super) async fn all<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
 /// Returns the swarm's networks from the leader, or from the last received state if the leader is
 /// unreachable.
 async fn of_swarm<B: Backend>(node: &B) -> Vec<Network> {
-    match pass_on::fetch_value(node, SWARM_NETWORKS).await {
+    match proxy::fetch_value(node, SWARM_NETWORKS).await {
         Ok(Some(networks)) => networks,
         Ok(None) => known_of_swarm(node).await,
         Err(error) => {
@@ -233,7 +233,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let is_of_swarm = is_of_swarm(&call.node, &spec).await?;
     let id = if is_of_swarm {
         let body = serde_json::to_value(&spec).unwrap_or_default();
-        match pass_on::ask(&call.node, Method::POST, SWARM_NETWORKS, Some(&body)).await? {
+        match proxy::ask(&call.node, Method::POST, SWARM_NETWORKS, Some(&body)).await? {
             Some(id) => serde_json::from_slice(&id)
                 .map_err(|e| Error::internal(format!("the leader's answer: {e}")))?,
             None => create_in_swarm(&call.node, spec).await?,
@@ -295,7 +295,7 @@ async fn remove_one<B: Backend>(node: &B, network: &Network) -> Result<()> {
     // Release stale attachments first, so just-removed containers do not block the removal.
     attach::give_back_of_the_gone(node).await;
     let uri = format!("{SWARM_NETWORKS}/{}", escape(id));
-    match pass_on::ask(node, Method::DELETE, &uri, None).await? {
+    match proxy::ask(node, Method::DELETE, &uri, None).await? {
         Some(_) => Ok(()),
         None => remove_from_swarm(node, id).await,
     }

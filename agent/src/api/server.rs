@@ -6,9 +6,9 @@
 use super::admission::{CONNECTIONS_MAX, FAR_CONNECTIONS_MAX, Overflow, Places};
 use super::body::RequestBody;
 use super::call::{Asked, Origin};
+use super::disconnect::gone;
 use super::escape::Escaped;
-use super::gone::gone;
-use super::pass_on::{self, Execs};
+use super::proxy::{self, Execs};
 use super::reply::{self, Reply};
 use super::router::Router;
 use super::{API_VERSION, API_VERSION_MIN};
@@ -405,7 +405,7 @@ async fn dispatch<B: Backend>(
     // could leave a half-created container.
     let (done, result) = smol::channel::bounded(1);
     crate::threads::spawn(async move {
-        let reply = pass_on::answer(app.node.clone(), &app.execs, found, asked).await;
+        let reply = proxy::answer(app.node.clone(), &app.execs, found, asked).await;
         // Sending fails if the client has disconnected.
         let _ = done.try_send(reply);
     })

@@ -20,7 +20,7 @@ use super::http::{Query, Response, Upload, escape};
 use super::json::Value;
 use super::reference::{split_tag, with_default_tag};
 use super::time::Moment;
-use super::{ask, credentials, inspect, progress, units};
+use super::{credentials, inspect, progress, prompt, units};
 
 const PLATFORM: &str = ". platform list Only these platforms (os[/arch[/variant]])";
 
@@ -505,7 +505,7 @@ fn prune(inv: &Invocation) -> Outcome {
     } else {
         "WARNING! This will remove all dangling images.\nAre you sure you want to continue?"
     };
-    ask::confirm(inv.flags.bool("force"), warning)?;
+    prompt::confirm(inv.flags.bool("force"), warning)?;
     let (text, bytes) = prune_unused(inv, all, Filters::parse(inv.flags.list("filter"))?)?;
     if !text.is_empty() {
         exit::print_line(&text)?;

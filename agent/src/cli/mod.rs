@@ -8,7 +8,6 @@
 //! available to other API clients too. The exception is `doctor`, which also inspects the machine
 //! for when no agent responds.
 
-mod ask;
 mod bundle;
 mod command;
 mod completion;
@@ -33,6 +32,7 @@ mod man;
 mod network;
 mod node;
 mod progress;
+mod prompt;
 mod reference;
 mod secret;
 mod service;

@@ -11,7 +11,7 @@ use super::http::{Query, escape};
 use super::json::Value;
 use super::time::Moment;
 use super::units::natural_key;
-use super::{ask, inspect};
+use super::{inspect, prompt};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -204,7 +204,7 @@ fn remove(inv: &Invocation) -> Outcome {
             .client
             .get(&path)
             .is_ok_and(|network| network.bool("Ingress"))
-            && ask::confirm(false, INGRESS).is_err()
+            && prompt::confirm(false, INGRESS).is_err()
         {
             continue;
         }
@@ -270,7 +270,7 @@ fn disconnect(inv: &Invocation) -> Outcome {
 
 fn prune(inv: &Invocation) -> Outcome {
     const WARNING: &str = "WARNING! This will remove all custom networks not used by at least one container.\nAre you sure you want to continue?";
-    ask::confirm(inv.flags.bool("force"), WARNING)?;
+    prompt::confirm(inv.flags.bool("force"), WARNING)?;
     let text = prune_unused(inv, &Filters::parse(inv.flags.list("filter"))?)?;
     if text.is_empty() {
         Ok(())

@@ -10,7 +10,7 @@ use super::json::Value;
 use super::task::{self, capitalised};
 use super::time::Moment;
 use super::units::natural_key;
-use super::{ask, inspect, units};
+use super::{inspect, prompt, units};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -491,7 +491,7 @@ fn prune(inv: &Invocation) -> Outcome {
         let Some(warning) = prune_warning(nodes.elements()) else {
             return exit::print_line("No worker is down.");
         };
-        ask::confirm(false, &warning)?;
+        prompt::confirm(false, &warning)?;
     }
     let pruned = inv.client.post("/skep/v1/nodes/prune", None)?;
     match pruned.strings("NodesDeleted") {

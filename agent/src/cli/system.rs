@@ -18,7 +18,7 @@ use super::http::{Query, Upload};
 use super::json::Value;
 use super::template::{Scope, Template};
 use super::time::Moment;
-use super::{ask, container, image, inspect, network, streams, table, units, volume};
+use super::{container, image, inspect, network, prompt, streams, table, units, volume};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -319,7 +319,7 @@ fn prune(inv: &Invocation) -> Outcome {
             "ERROR: The \"until\" filter is not supported with \"--volumes\"",
         ));
     }
-    ask::confirm(
+    prompt::confirm(
         flags.bool("force"),
         &prune_warning(all, volumes, &filters()?),
     )?;

@@ -10,7 +10,7 @@ use super::format::{Listing, Row};
 use super::http::{Query, escape};
 use super::json::Value;
 use super::units::natural_key;
-use super::{ask, inspect, units};
+use super::{inspect, prompt, units};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -168,7 +168,7 @@ fn prune(inv: &Invocation) -> Outcome {
     } else {
         "WARNING! This will remove anonymous local volumes not used by at least one container.\nAre you sure you want to continue?"
     };
-    ask::confirm(inv.flags.bool("force"), warning)?;
+    prompt::confirm(inv.flags.bool("force"), warning)?;
     let (text, bytes) = prune_unused(inv, &filters)?;
     if !text.is_empty() {
         exit::print_line(&text)?;

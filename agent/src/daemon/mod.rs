@@ -10,17 +10,17 @@
 
 mod address;
 mod bundles;
-mod condition;
+mod collect_metrics;
 mod devices;
+mod engine_loop;
 mod facts;
 mod flags;
-mod keeper;
 mod labels;
+mod load_monitor;
+mod log_writer;
 mod logger;
-mod measure;
 mod node;
 mod shutdown;
-mod spine;
 mod swarm;
 mod wait;
 
@@ -38,14 +38,14 @@ use crate::storage::{self, Log};
 use crate::text;
 use async_signal::{Signal, Signals};
 use clap::Parser;
-use keeper::{Keeper, Logs};
+use engine_loop::{Loop, Message, Spine};
+use log_writer::{Keeper, Logs};
 use node::{Node, Parts};
 use skep_control::engine::{self, Config, Engine, Input, KeySource, Recovered};
 use skep_control::journal::Journal;
 use skep_images::registry::{Proxies, Registries};
 use smol::channel::{Receiver, Sender};
 use smol::stream::StreamExt as _;
-use spine::{Loop, Message, Spine};
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -170,7 +170,7 @@ async fn serve(flags: Flags) -> Result<()> {
         .await;
     swarm.start();
     let parts = Arc::new(Parts {
-        condition: condition::watch(&spine, &swarm, &executor, &images, facts.cpus),
+        condition: load_monitor::watch(&spine, &swarm, &executor, &images, facts.cpus),
         executor,
         images,
         events,
@@ -237,7 +237,7 @@ fn look_after(flags: &Flags, scraped: Option<metrics::Server>, asks: Receiver<As
     crate::threads::spawn(tell_names(executor.clone(), spine.clone())).detach();
     crate::threads::spawn(executor.clone().pack_logs()).detach();
     crate::threads::spawn(executor.clone().follow_resolvers()).detach();
-    measure::serve(scraped, node);
+    collect_metrics::serve(scraped, node);
     bundles::watch(flags, node);
     crate::threads::spawn(keep_attachments(node.clone())).detach();
 }
@@ -369,7 +369,7 @@ async fn open_engine(
         found,
         leads_on: executor.network().leads_on().await,
     };
-    let mut engine = Engine::new(spine::monotonic(), crate::executor::now(), config, recovered)
+    let mut engine = Engine::new(engine_loop::monotonic(), crate::executor::now(), config, recovered)
         .map_err(|unreadable| {
             let folder = match unreadable.log() {
                 engine::Log::Consensus => "consensus",

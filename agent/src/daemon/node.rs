@@ -1,6 +1,6 @@
 //! Implements the API's `Backend` by delegating each call to the responsible subsystem.
 
-use super::spine::Spine;
+use super::engine_loop::Spine;
 use super::swarm::Swarm;
 use crate::backend::*;
 use crate::error::Result;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) struct Node(pub(super) Arc<Parts>);
 
 pub(super) struct Parts {
-    pub(super) condition: super::condition::Said,
+    pub(super) condition: super::load_monitor::Said,
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,
     pub(super) events: EventLog,
@@ -28,7 +28,7 @@ pub(super) struct Parts {
     pub(super) facts: NodeFacts,
     pub(super) swarm: Swarm,
     pub(super) metrics: Metrics,
-    pub(super) write_error: super::keeper::WriteError,
+    pub(super) write_error: super::log_writer::WriteError,
 }
 
 impl Node {

@@ -10,7 +10,7 @@
 //! next agent can restart tasks without a manager. They do not survive a power failure.
 
 use super::Executor;
-use super::ask::Ask;
+use super::cluster_requests::Ask;
 use super::container::Container;
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};

@@ -2,7 +2,7 @@
 //! block, so they run on the blocking thread pool.
 
 use super::Executor;
-use super::ask::{Ask, Came};
+use super::cluster_requests::{Ask, Came};
 use crate::error::{Error, Kind, Result};
 use skep_control::model::{Argv, Config, Empty, HealthConfig, TaskId};
 use skep_control::worker::Observation;

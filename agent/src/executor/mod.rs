@@ -33,21 +33,19 @@
 //! | `networks`, `links` | network connect and disconnect; links on the default bridge |
 //! | `snapshot`, `stats` | data for inspect and stats |
 
-mod adopt;
+mod api_socket;
 mod archive;
-mod ask;
 mod changes;
+mod cluster_requests;
 mod commit;
 mod container;
 mod create;
-mod door;
 mod event;
 mod exec;
 mod exit;
 mod files;
 mod health;
 mod image;
-mod ledger;
 mod links;
 mod logging;
 mod mounts;
@@ -55,9 +53,12 @@ mod names;
 mod networks;
 mod orphans;
 mod pull;
+mod pull_lease;
 mod record;
+mod record_log;
 mod remove;
 mod resolvers;
+mod restore;
 mod rootfs;
 mod signal;
 mod snapshot;
@@ -68,7 +69,6 @@ mod stdio;
 mod stop;
 mod table;
 mod task;
-mod turn;
 mod unpack;
 mod update;
 mod volume;
@@ -78,9 +78,9 @@ use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
 use crate::network::Network;
 use crate::volumes::Volumes;
-pub(crate) use ask::{Ask, Came};
+pub(crate) use api_socket::Door;
+pub(crate) use cluster_requests::{Ask, Came};
 use container::Container;
-pub(crate) use door::Door;
 pub(crate) use files::Content;
 use skep_control::model::{Millis, WallTime};
 use skep_control::worker::Observation;
@@ -118,9 +118,9 @@ struct Inner {
     volumes: Volumes,
     /// The stable API socket for containers. `None` if it could not be opened.
     door: Option<Door>,
-    ledger: ledger::Ledger,
+    ledger: record_log::Ledger,
     /// The records read at startup, until `adopt` takes them.
-    inherited: Mutex<ledger::Inherited>,
+    inherited: Mutex<record_log::Inherited>,
     events: EventLog,
     /// Boxed, because the bounded channel allocates its full capacity up front.
     observations: Sender<Box<Observation>>,
@@ -145,7 +145,7 @@ impl Executor {
     ) -> Result<Self> {
         let node = settings.data_dir.join("node");
         rootfs::make_places(&node.join(PLACES))?;
-        let (ledger, inherited) = ledger::Ledger::open(&node.join("containers"))?;
+        let (ledger, inherited) = record_log::Ledger::open(&node.join("containers"))?;
         for folder in [
             settings.data_dir.join("tasks"),
             settings.run_dir.join("shim"),

@@ -2,7 +2,7 @@
 //! use, so that the store can garbage collect the rest.
 
 use super::Executor;
-use super::ask::Ask;
+use super::cluster_requests::Ask;
 use super::image::LOOK;
 use crate::error::{Error, Kind, Result};
 use crate::oci::task::SERVICE_ID_LABEL;

@@ -7,7 +7,7 @@
 
 use super::nft::Prefix;
 use super::shape::{DEFAULT_BRIDGE, option, subnet, truth};
-use super::{inherit, macvlan};
+use super::{config_from, macvlan};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
 use skep_control::model::{
@@ -172,7 +172,7 @@ impl Catalog {
             spec.ipam.driver = "default".into();
         }
         if spec.config_only {
-            inherit::check_template(&mut spec)?;
+            config_from::check_template(&mut spec)?;
             macvlan::check_wired(&spec)?;
             return self.add(spec, now);
         }

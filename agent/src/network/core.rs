@@ -6,24 +6,24 @@
 //! Invariant: a call either completes or rolls back everything it started.
 
 use super::attach::{Attach, Sandbox};
-use super::beyond::Beyond;
-use super::called::Called;
 use super::catalog::{Catalog, is_predefined};
+use super::container_names::Called;
+use super::datapath::Beyond;
 use super::dns::{NodeResolvers, Server, SharedZone};
 use super::files::append_extra;
 use super::interfaces::Interfaces;
 use super::ipam::Pool;
-use super::lans::Lans;
-use super::leave::Leaving;
 use super::links::Links;
 use super::listeners::Listening;
+use super::macvlan_reconcile::Lans;
 use super::netns::Folder;
 use super::overlay::{Tunnels, Underlay};
 use super::ports::Ports;
-use super::returns::Way;
+use super::return_path::Way;
 use super::services::{OpenPorts, Services};
 use super::shape::{Carrier, Shape, shape};
 use super::tables::{Balance, Tables};
+use super::teardown::Leaving;
 use super::{Options, endpoint, publish};
 use crate::disk;
 use crate::error::{Error, Result};
@@ -242,7 +242,7 @@ impl Core {
 
     fn attach_nothing(&mut self, wish: Attach) -> Result<Sandbox> {
         let netns = self.folder.make(&wish.container)?;
-        super::inside::prepare(&netns)?;
+        super::sandbox_setup::prepare(&netns)?;
         let mut sandbox = Sandbox {
             netns: Some(netns),
             id: super::random_hex::<32>(),
@@ -291,7 +291,7 @@ impl Core {
             self.keep(wish.clone(), sandbox.clone());
         }
         let netns = self.folder.make(&container)?;
-        super::inside::prepare(&netns)?;
+        super::sandbox_setup::prepare(&netns)?;
         self.place(&container)?;
         let led_to = self.led_to(&sandbox).into_owned();
         let host_binding = self.host_binding(&led_to, &wish.mode);

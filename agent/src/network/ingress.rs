@@ -7,11 +7,11 @@
 use super::attach::Sandbox;
 use super::core::{Core, warn};
 use super::endpoint::{addresses, gateways, in_order};
+use super::fib_rules::Policy;
 use super::links::{Links, Operation};
 use super::netns::{exists, within};
 use super::nft::{Firewall, Prefix, RETURN_TABLE};
-use super::policy::Policy;
-use super::returns::{self, Way, is_closed};
+use super::return_path::{self, Way, is_closed};
 use super::rules::Published;
 use super::services::OpenPorts;
 use super::sysctl;
@@ -202,8 +202,8 @@ fn lead_back(place: &Place<'_>, ways: &BTreeSet<Way>, open: &OpenPorts) -> Resul
         Links::open()?.apply(&begin.collect::<Vec<_>>())?;
         let mut policy = Policy::open()?;
         let found = policy.found()?;
-        policy.apply(&returns::plan(&ways, link.index, &found), link.index)?;
-        let rules = returns::ruleset(&link.name, &place.own, &place.out, open);
+        policy.apply(&return_path::plan(&ways, link.index, &found), link.index)?;
+        let rules = return_path::ruleset(&link.name, &place.own, &place.out, open);
         Firewall::open()?.apply_to(RETURN_TABLE, &rules)
     })
 }

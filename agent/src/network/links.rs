@@ -4,9 +4,9 @@
 //! Invariant: every link created here has an alias that starts with [`MARK`], so that a later agent
 //! can distinguish its own links from Docker's or the operator's.
 
+use super::bridge_port::Plug;
 use super::netlink::{Conversation, Message, flag};
 use super::nft::Prefix;
-use super::plug::Plug;
 use crate::error::{Error, Result};
 use rtnetlink::packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 use rtnetlink::packet_route::RouteNetlinkMessage;

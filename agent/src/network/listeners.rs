@@ -6,8 +6,8 @@
 
 use super::Network;
 use super::core::Core;
-use super::holder::{listening, processes, shown, waiting};
 use super::nft::Protocol;
+use super::port_owner::{listening, processes, shown, waiting};
 use super::ports::EPHEMERAL;
 use skep_control::model::Listener;
 use std::collections::{BTreeMap, BTreeSet};

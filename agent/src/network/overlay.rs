@@ -6,10 +6,10 @@
 //! Invariant: the state is serializable, so a restarted agent changes nothing until it receives new
 //! routes.
 
-use super::behind::Behind;
-use super::entries::Entry;
+use super::fdb::Entry;
 use super::links::Found;
 use super::nft::Prefix;
+use super::userspace_fdb::Behind;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{Address, NetworkId, NodeId};
 use skep_control::routes::{Routes, mac_on};

@@ -3,9 +3,9 @@
 //!
 //! Invariant: planning again after applying a plan yields no operations.
 
+use super::bridge_port::Plug;
 use super::links::{Found, Link, MARK, Operation, Vxlan};
 use super::nft::Prefix;
-use super::plug::Plug;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A desired bridge.

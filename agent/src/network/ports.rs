@@ -3,12 +3,12 @@
 //! Invariant: the agent binds a socket to each published port for as long as it is published, so
 //! that neither a host process nor another container can take it unnoticed. DNAT redirects packets
 //! before they reach that socket. Traffic that DNAT misses, such as IPv6 clients and UDP
-//! broadcasts, is proxied to the container (see [`super::relay`]).
+//! broadcasts, is proxied to the container (see [`super::userland_proxy`]).
 
-use super::holder::{holder, is_only_on_loopback, is_own};
 use super::nft::Protocol;
-use super::relay::Relay;
+use super::port_owner::{holder, is_only_on_loopback, is_own};
 use super::rules::Published;
+use super::userland_proxy::Relay;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
 use rustix::process::{Resource, getrlimit};

@@ -2,6 +2,7 @@
 //! applies the difference.
 
 use super::attach::{Live, Sandbox};
+use super::bridge_port::Plug;
 use super::conntrack::Flows;
 use super::core::{Attached, Core, warn};
 use super::dns::{Asker, Server, Service, Sockets, SrvPort, Zone, upstreams};
@@ -9,13 +10,12 @@ use super::endpoint::{self, in_order};
 use super::links::{Operation, Veth};
 use super::nft::{Family, Firewall, Prefix, Prepared, Protocol, TABLE};
 use super::plan::{Wanted, WantedBridge, WantedPort, lost_routes, plan, veth_alias};
-use super::plug::Plug;
 use super::rules::{self, Published};
 use super::services::Place;
 use super::shape::{Carrier, Shape, parse_mac, shape};
 use super::sysctl;
 use super::tables::Tables;
-use super::{conntrack, inside, netns};
+use super::{conntrack, netns, sandbox_setup};
 use crate::error::{Error, Result};
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -205,7 +205,7 @@ impl Core {
                 wired.container
             )));
         }
-        let name = inside::next_interface(&wired.netns, endpoint)?;
+        let name = sandbox_setup::next_interface(&wired.netns, endpoint)?;
         let veth = Veth {
             name: endpoint::veth_name(endpoint),
             alias: veth_alias(&endpoint.network_id, &wired.container),
@@ -220,7 +220,7 @@ impl Core {
         self.links.add_veth(&veth, namespace.as_raw_fd())?;
         // The host end of the veth needs no IPv6 of its own.
         let _ = sysctl::set(&format!("net/ipv6/conf/{}/disable_ipv6", veth.name), "1");
-        inside::configure(&wired.netns, &name, endpoint, &wired.shape.subnets)?;
+        sandbox_setup::configure(&wired.netns, &name, endpoint, &wired.shape.subnets)?;
         self.lead_out(&wired.container)
     }
 
@@ -236,7 +236,7 @@ impl Core {
                 .into_iter()
                 .map(|(_, endpoint)| endpoint)
                 .collect();
-        inside::lead_out(netns, &ordered)
+        sandbox_setup::lead_out(netns, &ordered)
     }
 
     /// Reconciles the host's nftables table atomically.
@@ -348,7 +348,7 @@ impl Core {
         let held = self.held.remove(container).unwrap_or_default();
         let sockets = match Sockets::kept(held) {
             Some(sockets) => sockets,
-            None => inside::open_resolver(&netns, container)?,
+            None => sandbox_setup::open_resolver(&netns, container)?,
         };
         let (udp, tcp) = sockets.ports()?;
         let mut tables = Tables::open(&netns)?;
@@ -470,7 +470,7 @@ fn allow_loopback(bridge: &str) -> std::io::Result<()> {
 fn set_mtu_inside(wired: &[Wired], veth: &str, mtu: u32) -> Result<()> {
     let mut wired = wired.iter();
     match wired.find(|wired| endpoint::veth_name(&wired.endpoint) == veth) {
-        Some(wired) => inside::set_mtu(&wired.netns, &wired.endpoint, mtu),
+        Some(wired) => sandbox_setup::set_mtu(&wired.netns, &wired.endpoint, mtu),
         None => Ok(()),
     }
 }

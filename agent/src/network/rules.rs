@@ -36,7 +36,7 @@ pub(super) struct Published {
     pub(super) protocol: Protocol,
     /// The backends, chosen at random per flow. May be empty. They are of the same IP family as
     /// `host`, except that an IPv6 port without IPv6 backends has IPv4 ones. Its clients are then
-    /// proxied (see [`super::relay`]) instead of DNATed.
+    /// proxied (see [`super::userland_proxy`]) instead of DNATed.
     pub(super) targets: Vec<(IpAddr, u16)>,
 }
 

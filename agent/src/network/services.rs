@@ -7,7 +7,7 @@
 use super::nft::Protocol;
 use super::ports::SERVICE;
 use super::publish::{ANY_V4, ANY_V6};
-use super::returns::{Way, ways};
+use super::return_path::{Way, ways};
 use super::rules::Published;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{NetworkId, PortConfig};

@@ -8,13 +8,13 @@
 //! The netlink sockets stay open for the container's lifetime, because entering a namespace needs a
 //! thread.
 
-use super::balance::{self, Led};
+use super::conntrack_flush::{Forgetting, Socket, Task};
 use super::core::Core;
 use super::dns::Server;
-use super::forgetting::{Forgetting, Socket, Task};
 use super::netlink::Conversation;
 use super::netns::within;
 use super::nft::{Firewall, Prepared};
+use super::vip::{self, Led};
 use crate::error::Result;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,7 +115,7 @@ impl Tables {
                 self.firewall.change(&present, prepared)?;
             }
         }
-        let prefix = balance::table_name("");
+        let prefix = vip::table_name("");
         let known = |name: &str| wanted.iter().any(|table| table.table == name);
         for name in present.tables() {
             if name.starts_with(&prefix) && !known(name) {
@@ -130,12 +130,12 @@ impl Core {
     /// Updates the VIP tables of every container from the current services.
     pub(super) fn apply_balance(&mut self) -> Result<()> {
         let local = self.own_addresses();
-        let led = balance::led(&self.services.places, &self.ended, &local);
+        let led = vip::led(&self.services.places, &self.ended, &local);
         let mut before = std::mem::take(&mut self.balance.networks);
         for (network, led) in led {
             let known = before.remove(&network).filter(|(known, _)| **known == led);
             let kept = known.unwrap_or_else(|| {
-                let table = Prepared::new(&balance::table_name(&network), &balance::table(&led));
+                let table = Prepared::new(&vip::table_name(&network), &vip::table(&led));
                 (Arc::new(led), Arc::new(table))
             });
             self.balance.networks.insert(network, kept);

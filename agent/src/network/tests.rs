@@ -111,7 +111,7 @@ impl Lab {
     fn neighbour(&mut self) -> PathBuf {
         let path = Folder::open(&self.dir.join("street")).unwrap();
         let path = path.make("neighbour").unwrap();
-        super::inside::prepare(&path).unwrap();
+        super::sandbox_setup::prepare(&path).unwrap();
         let mut links = Links::open().unwrap();
         let bridge = Operation::AddBridge {
             name: "wire".into(),

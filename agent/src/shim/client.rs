@@ -3,8 +3,8 @@
 //! Every call opens a new connection, so an adopted shim is handled exactly like one that this
 //! agent launched. After a shim exits, its result is on disk ([`ExitRecord`]).
 
+use super::fd_store::HELD_MAX;
 use super::files;
-use super::held::HELD_MAX;
 use super::record::ExitRecord;
 use super::wire::{
     Answer, Attach, CHUNK_BYTES_MAX, Chunk, ExecSpec, Failure, LAUNCH_BYTES_MAX, Launch, PROTOCOL,

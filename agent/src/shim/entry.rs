@@ -2,12 +2,12 @@
 //! thread is created.
 
 use super::client::PASSED_MAX;
+use super::create::{self, Bundle};
+use super::error_pipe;
 use super::kernel::{self, Fork};
-use super::maker::{self, Bundle};
 use super::monitor::Monitor;
 use super::record::ExitRecord;
 use super::session::Session;
-use super::verdict;
 use super::wire::{Answer, Failure, LAUNCH_BYTES_MAX, Launch, Started, WAITING_MAX};
 use super::{binds, cgroup, files, init, rootfs};
 use rustix::mount::MountPropagationFlags;
@@ -176,16 +176,16 @@ fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     };
     let listener = prepare().map_err(|e| failure("shim", e))?;
     ExitRecord::remove(&launch.task_dir).map_err(|e| failure("exit record", e))?;
-    maker::mount_root(launch)?;
+    create::mount_root(launch)?;
     let children = kernel::watch_children().map_err(|e| failure("shim", e))?;
     let config = &launch.inputs.create.config;
     let (mut session, ends) = Session::open(config.tty, config.open_stdin, &bundle.console())
         .map_err(|e| failure("stdio", e))?;
-    let (mut pending, verdict) = verdict::pipe().map_err(|e| failure("shim", e))?;
+    let (mut pending, verdict) = error_pipe::pipe().map_err(|e| failure("shim", e))?;
     match kernel::fork().map_err(|e| failure("shim", e))? {
         Fork::Child => {
             drop(pending);
-            maker::make(launch, &late, ends, &verdict)
+            create::make(launch, &late, ends, &verdict)
         }
         Fork::Parent(_) => {
             drop(verdict);

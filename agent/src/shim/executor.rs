@@ -5,8 +5,8 @@
 //! user, so permission checks apply to that user. libcontainer's own seccomp support needs a C
 //! library and is compiled out; it would only log a warning and start the container unconfined.
 
+use super::error_pipe::Verdict;
 use super::kernel;
-use super::verdict::Verdict;
 use super::wire::Failure;
 use crate::oci::seccomp::Instruction;
 use libcontainer::oci_spec::runtime::Spec;

@@ -8,13 +8,13 @@
 //! A full or broken disk does not block the container. The output is lost, and the exit record
 //! reports the error.
 
-use super::client_side::{Client, Role};
+use super::connection::{Client, Role};
+use super::create::Bundle;
+use super::error_pipe::Pending;
 use super::kernel;
 use super::lease::Held;
-use super::maker::Bundle;
 use super::record::ExitRecord;
 use super::session::Session;
-use super::verdict::Pending;
 use super::wire::{
     Answer, Attach, CHUNK_BYTES_MAX, ExecSpec, Launch, Source, Started, TAG_STDERR, TAG_STDOUT,
 };

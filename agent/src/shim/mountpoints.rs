@@ -9,7 +9,7 @@
 //! root or out of a bind's source.
 
 use super::executor::reason;
-use super::facts::make_folder;
+use super::host_info::make_folder;
 use super::rootfs::open_below;
 use rustix::fs::{FileType, Mode, OFlags};
 use serde_json::{Value, json};

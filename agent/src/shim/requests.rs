@@ -2,12 +2,12 @@
 //! immediately or when the awaited event occurs.
 
 use super::cgroup;
-use super::client_side::Role;
+use super::connection::Role;
+use super::create::{self, Joining};
+use super::error_pipe::{self, Pending};
 use super::kernel::{self, Fork};
-use super::maker::{self, Joining};
 use super::monitor::{BUFFER_BYTES, CONTAINER, Monitor, Process, STAYING_MAX, Starting};
 use super::session::Session;
-use super::verdict::{self, Pending};
 use super::wire::{Answer, ExecSpec, Failure, PROTOCOL, Request};
 
 impl Monitor {
@@ -117,9 +117,9 @@ impl Monitor {
         };
         let start = || -> std::io::Result<(Session, Pending)> {
             let (session, ends) = Session::open(spec.tty, spec.attach.stdin, &joining.console())?;
-            let (pending, verdict) = verdict::pipe()?;
+            let (pending, verdict) = error_pipe::pipe()?;
             if let Fork::Child = kernel::fork()? {
-                maker::join(&joining, ends, &verdict);
+                create::join(&joining, ends, &verdict);
             }
             rustix::io::ioctl_fionbio(&pending.pipe, true)?;
             Ok((session, pending))

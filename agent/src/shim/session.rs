@@ -3,7 +3,7 @@
 //! Invariant: pending input is written to the process before more is read from a client, so at most
 //! one packet is buffered here.
 
-use super::maker::Ends;
+use super::create::Ends;
 use super::wire::Source;
 use rustix::fs::OFlags;
 use rustix::io::Errno;

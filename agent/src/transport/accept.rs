@@ -1,7 +1,7 @@
 //! Accepts incoming QUIC connections.
 
+use super::handshake_slots::Place;
 use super::link::{CloseCode, close};
-use super::places::Place;
 use super::{Shared, dial, frames, join, limits, lock, socket, tls};
 use quinn::Incoming;
 use smol::Timer;

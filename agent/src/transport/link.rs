@@ -5,9 +5,9 @@
 
 use super::frame::{self, Fault, StreamCode};
 use super::limits;
+use super::path_mtu::Width;
 use super::peers::{Slot, superseded};
 use super::stream::{Held, Stream};
-use super::width::Width;
 use super::{Event, Shared, frames, join, lanes, socket, tls};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 use rustls::pki_types::CertificateDer;

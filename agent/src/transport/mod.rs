@@ -28,24 +28,24 @@
 
 mod accept;
 mod dial;
+mod fixed_window;
 mod floor;
 mod frame;
 mod frames;
+mod handshake_slots;
 mod join;
 mod lanes;
 mod limits;
 mod link;
 mod mdns;
+mod path_mtu;
 mod peers;
-mod places;
 mod queue;
 mod socket;
-mod steady;
 mod stream;
 mod timer;
 mod tls;
 mod watch;
-mod width;
 
 pub(crate) use frames::Landing;
 pub(crate) use join::{Admitted, JoinAnswer, JoinAsk, JoinReply};
@@ -53,9 +53,9 @@ pub(crate) use stream::Stream;
 
 use crate::error::Result;
 use crate::identity::{Clock, Membership, NodeKey, node_id};
+use handshake_slots::Places;
 use link::{CloseCode, Link, close};
 use peers::{Settled, Slot};
-use places::Places;
 use queue::Pushed;
 use quinn::{ConnectionError, Endpoint};
 use skep_control::engine::Trust;

@@ -10,8 +10,8 @@
 //! A certificate that is not *yet* valid shows that the local clock is behind. The certificate
 //! clock is then advanced, because a CA signed that time.
 
-use super::steady::Steady;
-use super::{frames, limits, width};
+use super::fixed_window::Steady;
+use super::{frames, limits, path_mtu};
 use crate::error::{Error, Result};
 use crate::identity::{self, Certificate, Clock, Membership, NodeKey};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
@@ -487,7 +487,7 @@ fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
         .max_concurrent_bidi_streams(limits::STREAMS_ANONYMOUS.into());
     match purpose {
         Purpose::Talk => config
-            .mtu_discovery_config(Some(width::search()))
+            .mtu_discovery_config(Some(path_mtu::search()))
             .congestion_controller_factory(Arc::new(super::floor::FlooredCubic)),
         Purpose::Frames => {
             let mut seldom = AckFrequencyConfig::default();

@@ -9,7 +9,7 @@
 //! receive, are closed.
 
 use super::link::{CloseCode, Link, Pulse, close};
-use super::{Shared, limits, lock, socket, width};
+use super::{Shared, limits, lock, path_mtu, socket};
 use smol::Timer;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Weak;
@@ -49,7 +49,7 @@ fn look(link: &Link) {
     let sent = frames.stream + frames.datagram + frames.ping + frames.immediate_ack;
     let since = lock(&link.pulse).look(stats.udp_rx.datagrams, sent, Instant::now());
     let path = stats.path;
-    let packet = width::packet(path.current_mtu, link.remote().ip());
+    let packet = path_mtu::packet(path.current_mtu, link.remote().ip());
     lock(&link.width).look(packet, path.lost_plpmtud_probes, path.lost_packets);
     if since.is_some_and(|since| since.elapsed() >= limits::SILENCE) {
         log::info!("node {} is silent", link.node);

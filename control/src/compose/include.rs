@@ -8,7 +8,7 @@ use super::node::{Entry, Node, Value};
 use super::part::{Dropped, unknown};
 use super::problem::{Place, Problem};
 use super::select::Base;
-use super::{File, PROFILES, Surroundings, dotenv, interpolate, read, settle};
+use super::{File, PROFILES, Surroundings, dotenv, interpolate, read, resolve};
 use std::collections::BTreeMap;
 
 /// Maximum number of files in a stack. The largest public stacks have ten.
@@ -49,7 +49,7 @@ fn add(
         if other.is_first {
             apart = all.len();
         }
-        let name = settle::absolute(&own.folder, &settle::in_home(&other.path, &own));
+        let name = resolve::absolute(&own.folder, &resolve::in_home(&other.path, &own));
         let (word, verb) = word(other.is_base);
         let wrong = |what: String| {
             let problem = Problem::new(other.place, what).within(word);
@@ -68,7 +68,7 @@ fn add(
             Ok(text) => text,
             Err(why) => return wrong(format!("open {name}: {why}")),
         };
-        let folder = settle::absolute(&own.folder, &settle::in_home(&other.from, &own));
+        let folder = resolve::absolute(&own.folder, &resolve::in_home(&other.from, &own));
         let mut variables = match other.is_base {
             true => BTreeMap::new(),
             false => variables(&file.name, &other, &folder, &own, fetch)?,
@@ -101,7 +101,7 @@ fn variables(
 ) -> Result<BTreeMap<String, String>, Problem> {
     let mut texts = Vec::new();
     for (place, path) in &included.env_files {
-        let path = settle::absolute(&own.folder, &settle::in_home(path, own));
+        let path = resolve::absolute(&own.folder, &resolve::in_home(path, own));
         let text = fetch(&path).map_err(|why| {
             let problem = Problem::new(*place, format!("open {path}: {why}"));
             problem.within("env_file").within("include").of_file(name)
@@ -109,7 +109,7 @@ fn variables(
         texts.push((path, text));
     }
     if included.env_files.is_empty() {
-        let path = settle::absolute(folder, ".env");
+        let path = resolve::absolute(folder, ".env");
         // The default `.env` is optional.
         texts.extend(fetch(&path).ok().map(|text| (path, text)));
     }

@@ -18,10 +18,11 @@
 //! | `settle` | resolve what depends on the whole file and its environment |
 //! | `specs` | convert the stack to API specs |
 
-mod beyond;
+mod docker_keys;
 mod dotenv;
 mod encoding;
 mod envfile;
+mod extensions;
 mod include;
 mod interpolate;
 mod model;
@@ -34,19 +35,19 @@ mod problem;
 mod read;
 mod references;
 mod replace;
+mod resolve;
 mod scalar;
 mod security;
 mod select;
-mod settle;
 mod shell;
 mod specs;
 mod value;
-mod words;
 mod yaml;
 
 #[cfg(test)]
 mod tests;
 
+pub use docker_keys::Ineffective;
 pub use encoding::decode;
 pub use include::{Fetch, with_included};
 pub use model::*;
@@ -61,7 +62,6 @@ pub use value::{
     Attachments, Bytes, Command, Dependencies, Dependency, Duration, EnvFile, EnvFiles,
     Environment, External, Hosts, Pairs, Ratio, Scalar, Size, Test, Texts, Ulimit, Variable,
 };
-pub use words::Ineffective;
 
 use node::{Entry, Node, Value};
 use part::Part;
@@ -238,7 +238,7 @@ fn read_all(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem
             surroundings,
         });
     }
-    settle::version(&mut draft.files, &draft.sources)?;
+    resolve::version(&mut draft.files, &draft.sources)?;
     Ok(draft)
 }
 
@@ -255,17 +255,17 @@ fn make(
     let folder = &surroundings.folder;
     let selected = selection.apply(&mut stack, bases, folder);
     selected.map_err(|problem| problem.within("services"))?;
-    settle::file(&mut stack, surroundings, remarks)?;
+    resolve::file(&mut stack, surroundings, remarks)?;
     if file.folder.is_none() {
         return Ok(stack);
     }
     // Resolve paths and variables now: this file's directory and variables are its own.
     for service in stack.services.values_mut() {
         for file in &mut service.env_file.0 {
-            file.path = settle::absolute(folder, &file.path);
+            file.path = resolve::absolute(folder, &file.path);
         }
         for path in &mut service.label_file.0 {
-            *path = settle::absolute(folder, path);
+            *path = resolve::absolute(folder, path);
         }
         for option in &mut service.security_opt {
             option.start_from(folder);
@@ -334,13 +334,13 @@ fn parse(
     let located = warnings.into_iter().map(|of| of.of_file(&file.name));
     remarks.warnings.extend(located.map(|of| of.to_string()));
     if let Value::Map(entries) = &mut top.value {
-        let asked = beyond::Asked::of(entries)?;
+        let asked = extensions::Asked::of(entries)?;
         // The included files were loaded earlier.
         entries.retain(|entry| entry.key != "include");
         let services = section(entries, "services");
         selection = Selection::take(services).map_err(|problem| problem.within("services"))?;
         for service in services {
-            words::translate(&mut service.node, asked, &mut remarks.ineffective)
+            docker_keys::translate(&mut service.node, asked, &mut remarks.ineffective)
                 .map_err(|problem| problem.within(&service.key).within("services"))?;
         }
     }
@@ -369,7 +369,7 @@ impl Draft {
         self.files.iter().flat_map(|layer| {
             let services = layer.stack.services.values();
             let files = services.flat_map(Service::named_files);
-            files.map(move |path| settle::absolute(&layer.surroundings.folder, path))
+            files.map(move |path| resolve::absolute(&layer.surroundings.folder, path))
         })
     }
 
@@ -385,7 +385,7 @@ impl Draft {
             let mut stack = layer.stack;
             for (service_name, service) in &mut stack.services {
                 let warnings = &mut remarks.warnings;
-                settle::named_files(service, &layer.surroundings, read, warnings).map_err(
+                resolve::named_files(service, &layer.surroundings, read, warnings).map_err(
                     |problem| {
                         let problem = problem.within(service_name).within("services");
                         problem.of_file(&layer.name).located(&self.sources)
@@ -400,7 +400,7 @@ impl Draft {
         let mut stack = whole.unwrap_or_default();
         let names = stack.services.keys().cloned().collect();
         for service in stack.services.values_mut() {
-            beyond::wait(service, &names);
+            extensions::wait(service, &names);
         }
         remarks.warnings.extend(specs::passed_over(&stack));
         remarks.warnings.extend(specs::discarded(&stack));

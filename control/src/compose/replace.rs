@@ -4,7 +4,7 @@
 //! those paths are removed from earlier files and from extended services, so the merge itself need
 //! not handle the tags.
 
-use super::beyond;
+use super::extensions;
 use super::node::{Merge, Node, Value};
 use super::problem::Problem;
 
@@ -19,7 +19,7 @@ pub(super) fn take(top: &mut Node) -> Result<Vec<Path>, Problem> {
     let mut labels: Vec<Path> = Vec::new();
     for path in &found {
         let (service, word) = path.split_at(path.len().min(2));
-        for label in beyond::labels_of(word) {
+        for label in extensions::labels_of(word) {
             let below = ["deploy", "labels", label].map(str::to_owned);
             labels.push(service.iter().cloned().chain(below).collect());
         }

@@ -3,7 +3,7 @@
 use super::node::{Node, Value};
 use super::part::{Dropped, Part};
 use super::problem::Problem;
-use super::settle::absolute;
+use super::resolve::absolute;
 
 /// One option, such as `no-new-privileges` or `seccomp=profile.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

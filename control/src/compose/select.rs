@@ -5,7 +5,7 @@ use super::node::{Entry, Merge, Node, Value};
 use super::part::Part;
 use super::problem::{Place, Problem, nearest};
 use super::replace::Path;
-use super::settle;
+use super::resolve;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The resolved services of `extends` files, by absolute file path.
@@ -135,7 +135,7 @@ impl Selection {
         let wrong = |what: String| Err(Problem::new(*place, what).within("extends").within(name));
         let (there, services) = match &base.file {
             None => ("the same file", known.own),
-            Some((_, file)) => match known.bases.get(&settle::absolute(known.folder, file)) {
+            Some((_, file)) => match known.bases.get(&resolve::absolute(known.folder, file)) {
                 Some(services) => (file.as_str(), services),
                 None => return wrong(format!("names {file}, which was not read")),
             },

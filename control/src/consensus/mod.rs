@@ -46,11 +46,11 @@
 //! - Not covered: messages of an earlier incarnation that arrive more than two seconds late,
 //!   after a disk swap, at a member that did not respond.
 
-mod doubt;
-mod greeting;
-mod guard;
+mod handshake;
 mod members;
+mod message_filter;
 mod record;
+mod rejoin;
 mod start;
 mod store;
 mod tick;
@@ -60,8 +60,8 @@ pub use record::{Changed, Committed, Confirmed, Members, Progress, Ready, Record
 pub(crate) use timeouts::TICK_MS;
 
 use crate::model::NodeId;
-use greeting::{Ask, Envelope, Greet, Greeter, Standing};
-use guard::{Facts, Verdict};
+use handshake::{Ask, Envelope, Greet, Greeter, Standing};
+use message_filter::{Facts, Verdict};
 use prost::Message as _;
 use raft::prelude::*;
 use raft::{RawNode, StateRole};
@@ -187,7 +187,7 @@ impl Consensus {
         })?;
         match envelope {
             Envelope::Greet(greet) => {
-                guard::check_standing(from, &greet.standing)?;
+                message_filter::check_standing(from, &greet.standing)?;
                 self.greeted(from, &greet);
             }
             Envelope::Raft {
@@ -236,7 +236,7 @@ impl Consensus {
         let log = &raft.raft_log;
         let agreed = log.first_index() - 1..=log.committed;
         let term_of = |index| agreed.contains(&index).then(|| log.term(index).ok())?;
-        match guard::check(&message, from, &facts, term_of) {
+        match message_filter::check(&message, from, &facts, term_of) {
             Verdict::Drop => return Ok(()),
             Verdict::Contradiction(index, term) => {
                 return Err(self.contradict(from, index, term));

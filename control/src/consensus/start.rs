@@ -95,7 +95,7 @@ impl Consensus {
         } = self;
         let (raft_id, term) = (raw.raft.id, raw.raft.term);
         let mut store = std::mem::replace(raw.mut_store(), Store::new(Vec::new()));
-        let ahead = greeting::term_forced(term, epoch as u32);
+        let ahead = handshake::term_forced(term, epoch as u32);
         store.force_alone(raft_id, ahead);
         let records = vec![store.hard_record(), store.members_record()];
         let mut again = Self::start(node, raft_id, epoch, store, Some(applied))?;

@@ -1,7 +1,7 @@
 //! The manager's part of the engine: turns requests and plans into Raft proposals, one at a time,
 //! and applies committed entries.
 
-use super::lead::Lead;
+use super::leader::Lead;
 use super::unresolved::Unresolved;
 use super::*;
 use crate::events::Sightings;
@@ -180,7 +180,7 @@ pub(super) const UNCLEAR: &str = "the swarm lost its leader before the change wa
 /// Checks that every log entry decodes. Runs before this member acknowledges anything.
 pub(super) fn check(quorum: &Quorum, reads: u16) -> Result<(), String> {
     let mut log = quorum.log();
-    match log.find(|(_, data)| behind::read(data, reads).is_err()) {
+    match log.find(|(_, data)| log_version::read(data, reads).is_err()) {
         Some((index, _)) => Err(format!("entry {index} does not read (a newer version's?)")),
         None => Ok(()),
     }
@@ -320,7 +320,7 @@ impl Engine {
         }
         let untaken = |node: &NodeId| {
             let record = self.gossip.as_ref().and_then(|of| of.record(node));
-            lead::untaken(&self.state, &self.seen, record, node)
+            leader::untaken(&self.state, &self.seen, record, node)
         };
         lead.look_at(at.now, &self.state, &self.reach, own, untaken);
         lead.usage

@@ -12,39 +12,39 @@
 //! The engine passes the authenticated sender as `from`, calls [`Gossip::wake`] at [`Gossip::due`],
 //! and calls [`Gossip::take`] after every call.
 
-mod doubt;
-mod elsewhere;
+mod anti_entropy;
+mod broadcast;
+mod drop_counters;
+mod duplicate_id;
 mod identity;
+mod message;
+mod nat;
 mod neighbours;
 mod pings;
 mod record;
-mod refused;
-mod say;
-mod spread;
+mod suspicion;
 mod swim;
-mod sync;
-mod twin;
 
-pub use elsewhere::Translated;
+pub use duplicate_id::Twin;
+pub use nat::Translated;
 pub use record::{Body, Condition, Endpoint, IMAGES_MAX, Images, Keys, Load, Record, Stamp};
 pub(crate) use swim::PROBE_MS;
-pub use twin::Twin;
 
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::Contact;
-use elsewhere::Elsewhere;
+use anti_entropy::Sync;
+use broadcast::Spread;
+use drop_counters::{Refused, Why};
+use duplicate_id::Twins;
 use foca::{Member, OwnedNotification, State};
 use identity::Identity;
+use message::Say;
+use nat::Elsewhere;
 use pings::Pings;
-use refused::{Refused, Why};
-use say::Say;
-use spread::Spread;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use swim::Swim;
-use sync::Sync;
-use twin::Twins;
 
 /// Maximum number of tracked nodes, including dead ones. Limits what a malicious member can invent.
 const NODES_MAX: usize = 16_384;

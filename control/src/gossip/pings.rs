@@ -8,7 +8,7 @@
 //! address.
 
 use super::identity::Identity;
-use super::say::Say;
+use super::message::Say;
 use super::swim::is_down;
 use super::{Gossip, NODES_MAX, PROBE_MS};
 use crate::model::{Millis, NodeId};

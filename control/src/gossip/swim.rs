@@ -4,9 +4,9 @@
 //! others. A late wake-up postpones every deadline, so that a stall of this process is not held
 //! against its peers. A second-hand report alone never marks a member down (see [`doubt`]).
 
-use super::doubt::{self, Doubts};
 use super::identity::{Code, Identity, believable};
 use super::neighbours::{Horizon, NEIGHBOURS, Neighbours};
+use super::suspicion::{self, Doubts};
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::{Contact, DATAGRAM_MAX};
@@ -202,7 +202,7 @@ impl Swim {
 
     /// Marks a member as down and broadcasts that.
     pub(super) fn declare_down(&mut self, now: Millis, node: &NodeId) {
-        let down = self.known(node).map(doubt::as_down).into_iter();
+        let down = self.known(node).map(suspicion::as_down).into_iter();
         let told = self.foca.apply_many(down, true, &mut self.runtime);
         self.drain(now, told);
     }

@@ -4,7 +4,7 @@
 //! Invariant: a task holds its resources until its process is observed to be gone. As in Docker,
 //! task counts include only tasks that should be running.
 
-use super::require::{Miss, Requirement};
+use super::filter::{Miss, Requirement};
 use super::*;
 use crate::limits::{NodeRoom, SwarmRoom};
 use std::rc::Rc;

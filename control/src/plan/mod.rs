@@ -12,26 +12,26 @@
 
 mod addresses;
 mod autopilot;
+mod cron;
 mod depend;
 mod difference;
+mod drain;
 mod failover;
+mod filter;
 mod jobs;
 mod load;
-mod moves;
 mod nodes;
 mod planner;
 mod rank;
 mod reach;
 mod reap;
 mod rebalance;
-mod require;
 mod rollout;
 mod scale;
 mod schedule;
 mod services;
 mod shed;
 mod sticky;
-mod timetable;
 
 pub use difference::UpToDate;
 pub use planner::Planner;
@@ -42,8 +42,8 @@ use crate::model::*;
 use crate::random::Random;
 use crate::state::{Change, State};
 use crate::units;
+use filter::{Miss, Misses, Requirement, explain};
 use load::Loads;
-use require::{Miss, Misses, Requirement, explain};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The planner's input snapshot.
@@ -277,7 +277,7 @@ impl<'a> Draft<'a> {
         nodes::plan(self, rows);
         autopilot::plan(self);
         addresses::name_services(self);
-        timetable::plan(self);
+        cron::plan(self);
         services::plan(self);
         scale::plan(self);
         rebalance::plan(self);

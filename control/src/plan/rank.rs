@@ -7,8 +7,8 @@
 //!
 //! Every level stays sorted, so scheduling costs O(tasks * log(nodes)).
 
+use super::filter::Requirement;
 use super::load::{Load, Loads};
-use super::require::Requirement;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Sort key of a node: aversion, `is_last`, tasks of the service, all tasks, `is_unsteady`, node

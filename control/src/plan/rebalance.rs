@@ -4,9 +4,9 @@
 //! Invariant: moves are start-first, one per service at a time and few in total. A task moves only
 //! while all tasks of its service are running, so a move never leaves a single healthy replica.
 
+use super::filter::Requirement;
 use super::load::Loads;
 use super::rank::Ranking;
-use super::require::Requirement;
 use super::services::{SlotKey, Slots};
 use super::*;
 

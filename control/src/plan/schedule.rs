@@ -1,8 +1,8 @@
 //! The scheduler: assigns each pending task to a node, or records why none fits.
 
+use super::filter::{Miss, Misses, explain};
 use super::load::Loads;
 use super::rank::Ranking;
-use super::require::{Miss, Misses, explain};
 use super::sticky;
 use super::*;
 

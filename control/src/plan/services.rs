@@ -53,7 +53,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             failover::finish(draft, service, &slots);
         }
         rollout::plan(draft, service, &slots);
-        moves::plan(draft, service, &slots);
+        drain::plan(draft, service, &slots);
         let kept = rollout::last_good(draft, service, &slots);
         for (key, slot) in &slots {
             take_turns(draft, slot, kept == Some(key));

@@ -4,8 +4,8 @@
 //! A slot's latest assignment records this home node. It is therefore kept after it ends, even if
 //! the service is scaled down and up again.
 
+use super::filter::{Misses, Requirement, explain};
 use super::load::Loads;
-use super::require::{Misses, Requirement, explain};
 use super::schedule::{Waiting, give};
 use super::*;
 

@@ -5,8 +5,8 @@
 //! Invariant: the same changes in the same order produce the same state, and an object's version is
 //! the log index of its last change.
 
+mod allocated;
 mod change;
-mod held;
 mod lookup;
 mod revise;
 mod snapshot;
@@ -19,7 +19,7 @@ pub use version::{FIRST, VERSION};
 pub(crate) use version::{mark, needed, open};
 
 use crate::model::*;
-use held::{Cursors, Held};
+use allocated::{Cursors, Held};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use totals::Totals;

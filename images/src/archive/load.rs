@@ -3,7 +3,7 @@
 //! atomically.
 
 use crate::{
-    archive::intake::{self, Contents},
+    archive::ingest::{self, Contents},
     compression::Compression,
     config::{ImageConfig, null_as_default},
     digest::Digest,
@@ -53,7 +53,7 @@ pub(crate) fn load_stream(
     progress: &mut dyn FnMut(LoadProgress),
 ) -> Result<Vec<Loaded>> {
     let mut lease = Lease::new(inner);
-    let contents = intake::from_stream(inner, &mut lease, from)?;
+    let contents = ingest::from_stream(inner, &mut lease, from)?;
     finish(inner, &mut lease, &contents, progress)
 }
 

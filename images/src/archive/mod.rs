@@ -2,15 +2,15 @@
 //! blob store, in any order, and `load` then parses the metadata and creates the images. The store
 //! itself is independent of archive formats.
 
-mod folder;
 mod import;
-mod intake;
+mod ingest;
 mod load;
+mod oci_layout;
 mod save;
 
-pub use folder::Layout;
-pub(crate) use intake::Contents;
+pub(crate) use ingest::Contents;
 pub(crate) use load::{Saved, finish, layer_type, name_of};
+pub use oci_layout::Layout;
 pub(crate) use save::parts;
 
 use crate::config::ContainerDefaults;

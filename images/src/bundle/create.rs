@@ -5,7 +5,7 @@ use super::{
     BASE_ANNOTATION, BASE_LAYERS_ANNOTATION, BASE_PACKED_ANNOTATION, BLOB_FOLDER, Bundle,
     CONTENTS_ANNOTATION, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE,
     SIGNATURE_FILE, STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
-    difference::{Difference, Pieces},
+    delta::{Difference, Pieces},
     source::document,
     variant::{Layer, Variant},
 };

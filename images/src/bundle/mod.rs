@@ -21,7 +21,7 @@
 //! but layers that the recipient already has may be omitted.
 
 mod create;
-mod difference;
+mod delta;
 mod file;
 mod reading;
 mod receive;

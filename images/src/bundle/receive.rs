@@ -4,7 +4,7 @@
 
 use super::{
     PublicKey, SECRETS_TYPE, STACK_TYPE,
-    difference::Rebuilt,
+    delta::Rebuilt,
     reading::{Part, Reading},
 };
 use crate::{

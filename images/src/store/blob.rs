@@ -4,7 +4,7 @@
 use crate::{
     digest::{Digest, Hasher},
     store::blobs::{Blobs, damaged},
-    unpack::husk::Husk,
+    unpack::tar_split::Husk,
 };
 use std::{
     fs::{self, File},

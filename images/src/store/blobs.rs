@@ -11,9 +11,9 @@ use crate::{
     manifest::DOCUMENT_BYTES_MAX,
     store::{
         blob::Blob,
-        husks::{Husks, TAR_BYTES_MIN},
+        tar_split::{Husks, TAR_BYTES_MIN},
     },
-    unpack::husk,
+    unpack::tar_split,
 };
 use std::{
     collections::BTreeSet,
@@ -139,9 +139,9 @@ impl Blobs {
 
     /// Starts the tar-split metadata for a blob that is about to be unpacked, if it is large enough
     /// to be worth it. Without the metadata, the blob is kept.
-    pub(super) fn husk(&self, blob: &Blob) -> Option<husk::Draft> {
+    pub(super) fn husk(&self, blob: &Blob) -> Option<tar_split::Draft> {
         let is_worth_it = blob.size() >= TAR_BYTES_MIN;
-        let draft = is_worth_it.then(|| husk::Draft::create(self.draft()));
+        let draft = is_worth_it.then(|| tar_split::Draft::create(self.draft()));
         draft.and_then(io::Result::ok)
     }
 

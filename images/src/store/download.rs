@@ -9,7 +9,7 @@ use crate::{
     manifest::Descriptor,
     store::{
         blobs::{Blobs, at, check, make_folder},
-        turns::Turns,
+        digest_lock::Turns,
     },
 };
 use std::{

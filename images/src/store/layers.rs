@@ -9,9 +9,9 @@ use crate::{
     limits::Limits,
     store::{
         blobs::{Blobs, at, make_folder},
-        turns::Turns,
+        digest_lock::Turns,
     },
-    unpack::{Unpacked, share::Donors, unpack},
+    unpack::{Unpacked, dedup::Donors, unpack},
 };
 use std::{
     collections::BTreeSet,

@@ -9,18 +9,18 @@
 
 mod blob;
 mod blobs;
+mod digest_lock;
 mod download;
-mod face;
+mod gc;
 mod history;
-mod husks;
 mod layers;
 mod lease;
 mod query;
+mod recovery;
 mod remove;
-mod rescue;
-mod room;
 mod table;
-mod turns;
+mod tar_split;
+mod types;
 
 use crate::{
     digest::Digest,
@@ -42,15 +42,15 @@ use std::{
 pub use blob::Blob;
 pub(crate) use blobs::{Blobs, Stored};
 use download::Downloads;
-pub use face::{
-    Distribution, Image, ImportOptions, LayerStep, LoadProgress, Loaded, Pruned, Removed, Summary,
-    Usage, Use,
-};
+pub use gc::InUse;
 pub(crate) use layers::{Place, chain_ids};
 pub(crate) use lease::Lease;
 pub(crate) use query::{choose, find_id, id_of};
-pub use room::InUse;
 pub(crate) use table::{Record, Table, Variant};
+pub use types::{
+    Distribution, Image, ImportOptions, LayerStep, LoadProgress, Loaded, Pruned, Removed, Summary,
+    Usage, Use,
+};
 
 /// One second in total, which is longer than a process takes to exit.
 const LOCK_ATTEMPTS: u32 = 50;
@@ -79,7 +79,7 @@ pub(crate) struct Inner {
     pub(crate) partials: Partials,
     /// The registry access settings.
     pub(crate) registries: OnceLock<Registries>,
-    keeper: OnceLock<room::Keeper>,
+    keeper: OnceLock<gc::Keeper>,
     pub(crate) limits: Limits,
     pub(crate) state: Mutex<State>,
     /// Directory of the table and the lock file.
@@ -133,7 +133,7 @@ impl Store {
         let layers = layers::Layers::open(data_dir)?;
         let table = Table::read(&folder).unwrap_or_else(|why| {
             let mut table = Table::before(&folder);
-            rescue::complete(&mut table, &blobs, &layers);
+            recovery::complete(&mut table, &blobs, &layers);
             log::error!("{why}: {} images were found again", table.records.len());
             // Save it, or the next start would have to rebuild it again.
             if let Err(e) = table.write(&folder) {

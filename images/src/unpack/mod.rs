@@ -2,11 +2,11 @@
 //! files. Optionally writes the tar-split metadata (husk) in the same pass. On error, the caller
 //! must delete the directory.
 
-mod blocks;
-pub(crate) mod husk;
+pub(crate) mod dedup;
+mod reflink;
 pub(crate) mod root;
-pub(crate) mod share;
 pub(crate) mod stream;
+pub(crate) mod tar_split;
 mod tree;
 
 use crate::{
@@ -15,15 +15,15 @@ use crate::{
     error::Result,
     limits::Limits,
 };
-use husk::Draft;
+use dedup::Donors;
 use root::{Root, clean, join};
-use share::Donors;
 use std::{
     cell::{Cell, RefCell},
     io::{self, Read},
     path::{Path, PathBuf},
 };
 use stream::{Bounds, each_member, skip};
+use tar_split::Draft;
 use tree::Tree;
 
 /// The result of unpacking a layer.

@@ -7,8 +7,8 @@ use crate::{
     error::{Error, Kind, Result},
     limits::{COPY_BYTES, DEFERRED_BYTES_MAX},
     unpack::{
+        dedup::Donors,
         root::{Place, Root, clean, join, remove_tree},
-        share::Donors,
         stream::Member,
     },
 };

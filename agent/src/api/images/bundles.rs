@@ -8,7 +8,7 @@
 use super::transfer::{Progress, stream, tell_loaded};
 use super::{ask, pipe, registry};
 use crate::api::call::Call;
-use crate::api::pass_on;
+use crate::api::proxy;
 use crate::api::reply::{self, Reply};
 use crate::api::router::Router;
 use crate::backend::Backend;
@@ -154,7 +154,7 @@ async fn blob<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
 async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
-    let told = pass_on::ask(node, Method::GET, "/swarm", None).await;
+    let told = proxy::ask(node, Method::GET, "/swarm", None).await;
     let told = told.map_err(|e| e.within("whose bundles this swarm takes is not known"))?;
     let text = match told {
         Some(bytes) => {

@@ -6,9 +6,9 @@
 mod cluster;
 mod files;
 mod logs;
+mod node_status;
 mod nodes;
 mod redact;
-mod said;
 mod services;
 mod spec;
 mod tasks;
@@ -25,7 +25,7 @@ pub(super) use cluster::summary;
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     cluster::routes(router);
     logs::routes(router);
-    said::routes(router);
+    node_status::routes(router);
     router.at(Place::Leader, |router| {
         nodes::routes(router);
         services::routes(router);

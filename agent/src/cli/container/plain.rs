@@ -12,7 +12,7 @@ use crate::cli::filters::Filters;
 use crate::cli::format::join_host_port;
 use crate::cli::http::{Query, Upload};
 use crate::cli::units::natural_key;
-use crate::cli::{ask, help, node, table, units};
+use crate::cli::{help, node, prompt, table, units};
 
 /// Builds the query for `stop` and `restart`.
 fn stop_query(inv: &Invocation) -> Query {
@@ -234,7 +234,7 @@ pub(super) fn export(inv: &Invocation) -> Outcome {
 pub(super) fn prune(inv: &Invocation) -> Outcome {
     const WARNING: &str =
         "WARNING! This will remove all stopped containers.\nAre you sure you want to continue?";
-    ask::confirm(inv.flags.bool("force"), WARNING)?;
+    prompt::confirm(inv.flags.bool("force"), WARNING)?;
     let (text, bytes) = prune_stopped(inv, &Filters::parse(inv.flags.list("filter"))?)?;
     if !text.is_empty() {
         exit::print_line(&text)?;

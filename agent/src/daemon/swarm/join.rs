@@ -3,7 +3,7 @@
 //! As in Docker, the client waits for a limited time, and the node keeps trying in the background
 //! after that. A rejection ends the attempt.
 
-use super::place::Place;
+use super::advertise_addr::Place;
 use super::{Swarm, already, lock};
 use crate::backend::JoinRequest;
 use crate::error::{Error, Kind, Result};

@@ -1,6 +1,6 @@
 //! `swarm leave`, and the leadership handover when the agent stops.
 
-use super::place::Place;
+use super::advertise_addr::Place;
 use super::{Swarm, lock};
 use crate::error::Result;
 use skep_control::engine::{Answer, Input, Request};

@@ -27,21 +27,21 @@
 //!   autolock  encryption of keys at rest, and `swarm unlock`
 //! ```
 
-mod about;
-mod admit;
+mod admission;
+mod advertise_addr;
 mod autolock;
-mod certify;
 mod dial;
 mod facts;
 mod files;
-mod found;
 mod frames;
 mod images;
+mod init;
 mod join;
+mod join_request;
 mod leave;
-mod place;
 mod port;
 mod removed;
+mod renewal;
 mod rotate;
 mod sign;
 mod watch;
@@ -49,7 +49,7 @@ mod watch;
 pub(super) use rotate::tls;
 
 use super::Flags;
-use super::spine::{Message, Spine};
+use super::engine_loop::{Message, Spine};
 use crate::backend::PeerStream;
 use crate::error::{Error, Result};
 use crate::identity::{Identity, Membership};
@@ -74,7 +74,7 @@ pub(super) struct Shared {
     secrets: Mutex<()>,
     /// Open while this node is a member of a swarm or is joining one.
     port: Mutex<Option<port::Port>>,
-    place: Mutex<Option<place::Place>>,
+    place: Mutex<Option<advertise_addr::Place>>,
     /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
     ferries: Ferries,
@@ -83,7 +83,7 @@ pub(super) struct Shared {
     /// What this node knows about its own removal from the swarm.
     removal: Mutex<removed::Removal>,
     /// Reports from managers that this node's certificate has expired.
-    expiry: Mutex<certify::Expiry>,
+    expiry: Mutex<renewal::Expiry>,
     /// A user-facing description of what prevents this node from participating in its swarm.
     trouble: Mutex<Option<String>>,
     /// The engine's latest trust configuration. `None` until the engine has sent one.
@@ -146,7 +146,7 @@ impl Swarm {
     /// Starts the background tasks and, unless this node is locked, connects to the swarm.
     pub(super) fn start(&self) {
         // The membership has most of this information too, so an error is not fatal.
-        let place = place::Place::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
+        let place = advertise_addr::Place::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
             log::error!("{error}; this node listens where its flags say");
             None
         });

@@ -6,7 +6,7 @@
 //! old CA first cross-signs the new CA's key, and every node presents that certificate.
 
 use super::super::labels;
-use super::certify::{Tables, tables};
+use super::renewal::{Tables, tables};
 use super::sign::authority;
 use super::{Swarm, lock};
 use crate::error::{Error, Result};

@@ -1,6 +1,6 @@
 //! Detects that this node's address has changed, and advertises the new one.
 
-use super::place::Place;
+use super::advertise_addr::Place;
 use super::{Swarm, lock};
 use crate::error::Result;
 use crate::identity::Membership;

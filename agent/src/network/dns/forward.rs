@@ -5,7 +5,7 @@
 //! unresponsive. The query is forwarded unchanged, except for a new random ID.
 
 use super::answer::{Transport, UDP_BYTES_MAX};
-use super::silence::Silences;
+use super::upstream_health::Silences;
 use crate::network::netns::within;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -277,7 +277,7 @@ pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::dns::silence::ONE_TRY;
+    use crate::network::dns::upstream_health::ONE_TRY;
 
     fn answer_all(upstream: UdpSocket, code: u8, after: Duration) -> smol::Task<()> {
         crate::threads::spawn(async move {

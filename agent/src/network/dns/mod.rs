@@ -10,8 +10,8 @@
 mod answer;
 mod forward;
 mod serve;
-mod silence;
 mod upstream;
+mod upstream_health;
 mod zone;
 
 pub(super) use serve::{Server, Sockets};

@@ -330,7 +330,7 @@ fn vip_tables_survive_a_restart_and_are_repaired() {
         service.backends.push(elsewhere);
         lab.core().set_routes(&led).unwrap();
         let mut inside = within(&client_ns, Firewall::open).unwrap();
-        let prefix = crate::network::balance::table_name("").into_bytes();
+        let prefix = crate::network::vip::table_name("").into_bytes();
         let mut leading = || {
             let mut chains = inside.raw().unwrap();
             chains.retain(|chain| chain.windows(prefix.len()).any(|part| part == prefix));

@@ -1,6 +1,6 @@
 //! Tests of overlays that use the QUIC datapath, with an in-memory transport in place of QUIC.
 
-use super::super::ferry::{Courier, Ferries};
+use super::super::userspace_overlay::{Courier, Ferries};
 use super::overlay::*;
 use super::*;
 use rtnetlink::packet_route::link::InfoKind;

@@ -1,8 +1,8 @@
 //! Tests of the routing mesh: published ports on a node without a task, and the tasks' return path.
 
+use super::super::fib_rules::Policy;
 use super::super::links::Veth;
-use super::super::policy::Policy;
-use super::super::returns::{FoundWays, Step};
+use super::super::return_path::{FoundWays, Step};
 use super::super::shape::shape;
 use super::*;
 use skep_control::model::{Network as NetworkRecord, NodeId};
@@ -107,7 +107,7 @@ impl Lab {
         let bridge = shape(&ingress_network()).bridge;
         let path = Folder::open(&self.dir.join("street")).unwrap();
         let path = path.make(name).unwrap();
-        super::super::inside::prepare(&path).unwrap();
+        super::super::sandbox_setup::prepare(&path).unwrap();
         let veth = Veth {
             name: format!("st-{name}"),
             alias: "test".into(),

@@ -1,7 +1,7 @@
 //! Tests of overlays between two nodes. Each node is a thread in its own namespace, and a veth pair
 //! connects them.
 
-use super::super::entries::Entry;
+use super::super::fdb::Entry;
 use super::super::links::{Link, Veth};
 use super::super::overlay::Underlay;
 use super::super::shape::option::MTU;

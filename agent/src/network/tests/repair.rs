@@ -1,8 +1,8 @@
 //! Tests that repair reverts external changes to an overlay.
 
-use super::super::entries::Entry;
+use super::super::bridge_port::Plug;
+use super::super::fdb::Entry;
 use super::super::links::{Link, Vxlan, encoded};
-use super::super::plug::Plug;
 use super::overlay::*;
 use super::*;
 use rtnetlink::RouteMessageBuilder;

@@ -9,7 +9,7 @@ mod mounts;
 mod rollout;
 mod shared;
 
-use super::beyond;
+use super::extensions;
 use super::model::{Content, Network, Service, Stack};
 use super::problem::{Place, Problem, nearest};
 use crate::model::{
@@ -256,7 +256,7 @@ impl Named<'_> {
     /// Checks that required dependencies exist. Otherwise the service would never start.
     fn check_awaited(&self, name: &str, service: &Service) -> Result<(), Problem> {
         let known = &self.stack.services;
-        for (of, _) in beyond::awaited(&service.depends_on.0) {
+        for (of, _) in extensions::awaited(&service.depends_on.0) {
             let other = &of.service;
             if !of.is_required || known.contains_key(other) {
                 continue;

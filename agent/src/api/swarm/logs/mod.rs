@@ -12,7 +12,7 @@ mod source;
 use super::read;
 use crate::api::call::Call;
 use crate::api::containers::log_query;
-use crate::api::pass_on;
+use crate::api::proxy;
 use crate::api::query::escape;
 use crate::api::reply::{self, Reply};
 use crate::api::router::{Place, Router};
@@ -153,7 +153,7 @@ async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
         ));
     }
     let (node, id) = (call.node.clone(), call.param("id"));
-    let known = match pass_on::ask(&node, Method::GET, &noun.address(id), None).await? {
+    let known = match proxy::ask(&node, Method::GET, &noun.address(id), None).await? {
         Some(bytes) => serde_json::from_slice(&bytes)
             .map_err(|e| Error::internal(format!("whose logs those of {id} are: {e}")))?,
         None => own(&node, noun, id).await?,
@@ -174,7 +174,7 @@ async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
 /// Returns the service's current log sources, or `None` if they cannot be determined now.
 async fn look<B: Backend>(node: &B, service: &str) -> Option<Vec<Source>> {
     let address = Noun::Service.address(service);
-    let known: Known = match pass_on::fetch_value(node, &address).await {
+    let known: Known = match proxy::fetch_value(node, &address).await {
         Ok(Some(known)) => known,
         Ok(None) => own(node, Noun::Service, service).await.ok()?,
         Err(error) => {

@@ -5,7 +5,7 @@
 //! Invariant: an oversized frame or a malformed line yields an error and is never guessed at.
 
 use super::Source;
-use crate::api::pass_on;
+use crate::api::proxy;
 use crate::api::query::escape;
 use crate::api::stream::whole_lines;
 use crate::api::time::parse_timestamp;
@@ -46,7 +46,7 @@ pub(super) async fn open<B: Backend>(
         (false, None) => return Err(unavailable(source)),
         (false, Some(contact)) => {
             let uri = address(&source.container, query);
-            match pass_on::get(node, &contact, &uri, ANSWER_PATIENCE).await {
+            match proxy::get(node, &contact, &uri, ANSWER_PATIENCE).await {
                 Ok(answered) => answered.into_stream().await.map(lines),
                 Err(error) => {
                     log::debug!("logs: {error}");

@@ -19,18 +19,18 @@
 //! `skep_control::share` decides which part goes to which node. `skep_images` verifies the
 //! received data.
 
-mod bring;
-mod find;
-mod give;
-mod need;
-mod rate;
-mod take;
-mod turn;
-mod words;
+mod authorization;
+mod fetch;
+mod layer_download;
+mod protocol;
+mod pull_lease;
+mod rate_limit;
+mod resolve;
+mod server;
 
 use super::lock;
 use crate::executor::Came;
-use rate::Rate;
+use rate_limit::Rate;
 use skep_control::model::NodeId;
 use skep_control::pulls::Pulls;
 use skep_images::{Digest, Store};
@@ -48,10 +48,10 @@ pub(super) struct Images {
     /// Layers that a fetch is downloading. Other fetches that need one of them wait.
     busy: Mutex<BTreeSet<Digest>>,
     /// Layer downloads in progress, for peers that request the same layers.
-    taken: Mutex<BTreeMap<Digest, Arc<take::Taking>>>,
+    taken: Mutex<BTreeMap<Digest, Arc<layer_download::Taking>>>,
     /// Layers that this node is serving.
-    given: Mutex<BTreeMap<Digest, Arc<give::Giving>>>,
-    needs: Mutex<need::Needs>,
+    given: Mutex<BTreeMap<Digest, Arc<server::Giving>>>,
+    needs: Mutex<authorization::Needs>,
     /// Which nodes pull from registries. Used only while this node is the leader.
     pulls: Mutex<Pulls>,
     /// One lock per peer, held while a part is sent to it.

@@ -1,0 +1,178 @@
+//! The log writer thread, which makes the engine's writes durable.
+//!
+//! Invariant: batches are written in order, with one fsync per log, and `Stored` is sent only
+//! afterwards. A disk error is reported to the waiting requests and the write is retried. The agent
+//! keeps working meanwhile, because running containers do not depend on the write.
+
+use super::engine_loop::{Message, Spine};
+use crate::error::{Error, Result};
+use crate::metrics::Metrics;
+use crate::storage::Log;
+use skep_control::engine::{self, Input, Older, Write};
+use smol::channel::{Receiver, Sender, bounded};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+/// Maximum number of queued batches. Each request or restart adds one, so a node with a full disk
+/// keeps responding while users investigate.
+const BATCHES_MAX: usize = 1024;
+/// Delay between write attempts on a full or failing disk.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+type Batch = (Vec<Write>, u64);
+
+/// A handle to the log writer thread.
+pub(super) struct Keeper(Sender<Batch>, WriteError);
+
+/// The current write error, or `None` while the logs are writable.
+pub(super) type WriteError = Arc<Mutex<Option<String>>>;
+
+/// The engine's two logs.
+pub(super) struct Logs {
+    pub(super) consensus: Log,
+    pub(super) node: Log,
+}
+
+impl Keeper {
+    pub(super) fn start(logs: Logs, spine: Spine, metrics: Metrics) -> Result<Self> {
+        let (to, from) = bounded(BATCHES_MAX);
+        let error = WriteError::default();
+        let shared = error.clone();
+        std::thread::Builder::new()
+            .name("keeper".into())
+            .spawn(move || keep(&from, logs, &spine, &metrics, &shared))
+            .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))?;
+        Ok(Self(to, error))
+    }
+
+    pub(super) fn error(&self) -> WriteError {
+        self.1.clone()
+    }
+
+    pub(super) fn keep(&self, writes: Vec<Write>, stored: u64) {
+        // The channel closes only when the thread has ended, and then the agent exits too.
+        let _ = self.0.send_blocking((writes, stored));
+    }
+}
+
+fn keep(
+    batches: &Receiver<Batch>,
+    mut logs: Logs,
+    spine: &Spine,
+    metrics: &Metrics,
+    shared: &WriteError,
+) {
+    let set_error = |error| *shared.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    while let Ok((mut writes, mut stored)) = batches.recv_blocking() {
+        // Add all other queued batches, so that they share one fsync.
+        while let Ok((more, later)) = batches.try_recv() {
+            writes.extend(more);
+            stored = later;
+        }
+        let mut told = false;
+        while let Err(error) = logs.apply(&mut writes, metrics) {
+            if !told {
+                log::error!("the swarm's state cannot be stored: {error}; trying again");
+                set_error(Some(error.message.clone()));
+                told = true;
+            }
+            // Add the host name: the client may be connected to another node.
+            let system = rustix::system::uname();
+            let error = error.within(system.nodename().to_string_lossy());
+            // Must not block: the engine loop may be waiting for this thread.
+            spine.try_send(Message::NotStored(error));
+            std::thread::sleep(RETRY_PAUSE);
+            if batches.is_closed() && batches.is_empty() {
+                return;
+            }
+        }
+        if told {
+            set_error(None);
+            log::info!("the swarm's state is stored again");
+        }
+        spine.send_blocking(Message::Input(Input::Stored(stored)));
+    }
+}
+
+impl Logs {
+    /// Applies all writes in order and syncs both logs. It is safe to retry.
+    fn apply(&mut self, writes: &mut [Write], metrics: &Metrics) -> Result<()> {
+        for write in writes {
+            let (log, bytes) = match write {
+                Write::At { log, offset, bytes } => {
+                    self.log(*log).write(*offset, bytes)?;
+                    (log, bytes)
+                }
+                Write::Replace { log, bytes, older } => {
+                    self.log(*log).replace(bytes, *older)?;
+                    if let Older::Keep(_) = older {
+                        // Otherwise a retry would rotate the new log into the older copies.
+                        *older = Older::Stay;
+                    }
+                    (log, bytes)
+                }
+            };
+            metrics.wrote(name(*log), bytes.len());
+        }
+        self.consensus.sync()?;
+        self.node.sync()?;
+        metrics.synced();
+        Ok(())
+    }
+
+    fn log(&mut self, which: engine::Log) -> &mut Log {
+        match which {
+            engine::Log::Consensus => &mut self.consensus,
+            engine::Log::Node => &mut self.node,
+        }
+    }
+}
+
+/// Returns the log's name in metrics.
+fn name(log: engine::Log) -> &'static str {
+    match log {
+        engine::Log::Consensus => "consensus",
+        engine::Log::Node => "node",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retrying_a_failed_write_keeps_the_older_logs() {
+        let folder = std::env::temp_dir().join(format!("skep-keeper-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&folder);
+        let open = |name| Log::open(&folder.join(name)).expect("opens").0;
+        let mut logs = Logs {
+            consensus: open("consensus"),
+            node: open("node"),
+        };
+        let metrics = Metrics::default();
+        let replace = |byte: u8| Write::Replace {
+            log: engine::Log::Consensus,
+            bytes: vec![byte],
+            older: Older::Keep(3),
+        };
+        for byte in [1, 2] {
+            let mut writes = [replace(byte)];
+            logs.apply(&mut writes, &metrics).expect("writes");
+        }
+        let too_far = Write::At {
+            log: engine::Log::Node,
+            offset: u64::MAX,
+            bytes: vec![1],
+        };
+        let mut writes = [replace(3), too_far];
+        for _ in 0..3 {
+            assert!(logs.apply(&mut writes, &metrics).is_err());
+        }
+        let older = (1..=3).map(|number| {
+            let read = std::fs::read(folder.join(format!("consensus/log.{number}")));
+            read.map_or(0, |bytes| bytes[0])
+        });
+        assert_eq!(older.collect::<Vec<u8>>(), [2, 1, 0]);
+        let _ = std::fs::remove_dir_all(&folder);
+    }
+}
