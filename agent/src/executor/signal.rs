@@ -71,9 +71,9 @@ pub(super) fn parse(text: &str) -> Result<i32> {
             let offset: i32 = offset.parse().map_err(|_| invalid())?;
             named(base).map(|base| {
                 if name.contains('+') {
-                    base + offset
+                    base.saturating_add(offset)
                 } else {
-                    base - offset
+                    base.saturating_sub(offset)
                 }
             })
         }
@@ -99,7 +99,15 @@ mod tests {
         ] {
             assert_eq!(parse(text).expect(text), number);
         }
-        for text in ["", "NOPE", "0", "65", "RTMIN+40", "TERM+1"] {
+        for text in [
+            "",
+            "NOPE",
+            "0",
+            "65",
+            "RTMIN+40",
+            "RTMIN+2147483647",
+            "TERM+1",
+        ] {
             assert_eq!(
                 parse(text).expect_err(text).message,
                 format!("invalid signal: {text}")
