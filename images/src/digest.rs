@@ -80,7 +80,8 @@ impl FromStr for Digest {
         match text.split_once(':') {
             Some(("sha256", hex)) => Self::from_hex(hex),
             Some((algorithm, _)) => Err(Error::invalid(format!(
-                "unsupported digest algorithm {algorithm:?} in {text:?}: only sha256 is known"
+                "unsupported digest algorithm {algorithm:?} in {text:?}: only sha256 is \
+                 supported"
             ))),
             None => Err(Error::invalid(format!(
                 "invalid checksum digest format: {text:?}"

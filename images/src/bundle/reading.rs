@@ -240,7 +240,7 @@ impl Reading {
         self.documents_bytes += size;
         if self.documents_bytes > DOCUMENTS_BYTES_MAX {
             return Err(Error::invalid(format!(
-                "with it the bundle's documents have more than {DOCUMENTS_BYTES_MAX} bytes"
+                "the bundle's JSON documents total more than {DOCUMENTS_BYTES_MAX} bytes"
             )));
         }
         if role == Role::Document {
@@ -286,7 +286,7 @@ impl Reading {
         }
         match self.known.len() > BLOBS_MAX {
             true => Err(Error::invalid(format!(
-                "it speaks of more than {BLOBS_MAX} blobs"
+                "it references more than {BLOBS_MAX} blobs"
             ))),
             false => Ok(()),
         }

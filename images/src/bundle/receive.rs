@@ -177,7 +177,7 @@ impl Arrival<'_> {
                 return Ok(());
             }
             if !member.kind.is_file() {
-                return Err(Error::invalid("a bundle has files only"));
+                return Err(Error::invalid("a bundle may contain regular files only"));
             }
             let path = std::str::from_utf8(&member.name)
                 .map_err(|_| Error::invalid("its name is not UTF-8"))?;

@@ -78,7 +78,7 @@ impl SecretKey {
         let (head, key) = bytes.split_at_mut(54);
         let why = match &*head {
             [b'E', b'd', 0, 0, b'B', b'2', ..] => {
-                "it is damaged: its halves do not belong together"
+                "it is damaged: its private and public keys do not match"
             }
             [b'E', b'd', b'S', b'c', b'B', b'2', derivation @ ..] => {
                 let (salt, limits) = derivation.split_at(32);

@@ -184,8 +184,8 @@ impl Files {
         file.as_ref().take(8).read_to_end(&mut head)?;
         if Compression::sniff(&head)? != Compression::Plain {
             return Err(Error::invalid(
-                "the archive as a whole is compressed, and is read here and there: unpack it \
-                 first (\"gunzip\", \"unzstd\")",
+                "the archive is compressed, but it is read with random access: decompress \
+                 it first (\"gunzip\", \"unzstd\")",
             ));
         }
         let (mut places, mut links) = (BTreeMap::new(), BTreeMap::new());
@@ -267,7 +267,7 @@ pub(super) fn document(from: impl Read, name: &str) -> Result<Vec<u8>> {
     from.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut text)?;
     match text.len() as u64 > DOCUMENT_BYTES_MAX {
         true => Err(Error::invalid(format!(
-            "{name}: more than {DOCUMENT_BYTES_MAX} bytes are too many for a JSON document"
+            "{name}: JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes"
         ))),
         false => Ok(text),
     }

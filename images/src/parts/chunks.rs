@@ -180,5 +180,5 @@ impl Chunks {
 }
 
 fn wrong() -> Error {
-    Error::invalid("a list of chunks that fits no such blob")
+    Error::invalid("received a list of chunks that is malformed or does not match the blob's size")
 }

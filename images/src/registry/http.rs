@@ -464,7 +464,7 @@ impl Answer {
         self.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         match bytes.len() as u64 > DOCUMENT_BYTES_MAX {
             true => Err(Error::invalid(format!(
-                "more than {DOCUMENT_BYTES_MAX} bytes are too many for a JSON document"
+                "JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes"
             ))),
             false => Ok(bytes),
         }

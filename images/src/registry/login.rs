@@ -211,7 +211,7 @@ fn token(asked: &Challenge, login: Option<&Login>, scope: &str, client: &Client)
         return Err(refusal(client, answer));
     }
     let told: Token = serde_json::from_slice(&answer.document()?)
-        .map_err(|e| Error::internal(format!("the token server's answer: {e}")))?;
+        .map_err(|e| Error::internal(format!("invalid response from the token server: {e}")))?;
     match (told.token, told.access_token) {
         (token, _) if !token.is_empty() => Ok(token),
         (_, token) if !token.is_empty() => Ok(token),

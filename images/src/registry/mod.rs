@@ -229,7 +229,7 @@ impl Registries {
             let earlier = failed.filter(|earlier| failure.is_unreachable && is_fault(earlier));
             failed = earlier.or(Some(failure));
         }
-        Err(failed.unwrap_or_else(|| Error::internal("no registry is known").into()))
+        Err(failed.unwrap_or_else(|| Error::internal("no registry endpoint is available").into()))
     }
 
     fn endpoints(&self, name: &Reference) -> Vec<Endpoint> {

@@ -81,7 +81,8 @@ impl Proxies {
         let parsed = format!("{scheme}://{host}").parse().ok();
         let Some(url) = parsed.filter(|_| ["http", "https"].contains(&scheme)) else {
             return Err(Error::invalid(format!(
-                "{variable} names {scheme}://{host}: set it to http://HOST:PORT or https://HOST:PORT"
+                "{variable} has the invalid proxy URL {scheme}://{host}: set it to \
+                 http://HOST:PORT or https://HOST:PORT"
             )));
         };
         let authorization = credentials.map(|text| {

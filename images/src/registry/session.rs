@@ -197,7 +197,7 @@ impl Session {
             let next = links.into_iter().find(|(_, about)| about.contains("next"));
             let next = next.map(|(to, _)| url::join(&answer.url, to)).transpose()?;
             let page: Tags = serde_json::from_slice(&answer.document()?)
-                .map_err(|e| Error::internal(format!("the registry's list of tags: {e}")))?;
+                .map_err(|e| Error::internal(format!("invalid tag list from the registry: {e}")))?;
             bytes += page
                 .tags
                 .iter()
@@ -377,7 +377,7 @@ pub(super) fn refusal(client: &Client, answer: Answer) -> Error {
     let wait = answer.retry_after();
     let mut error = error_of(answer);
     if let Some(wait) = wait {
-        error.message += &format!(" (the registry asks to wait {} s)", wait.as_secs());
+        error.message += &format!(" (the registry sent Retry-After: {} s)", wait.as_secs());
         client.throttled.replace(Some((wait, error.clone())));
     }
     error

@@ -5,7 +5,7 @@ use hyper::Uri;
 
 pub(super) fn parse(text: &str) -> Result<Uri> {
     text.parse()
-        .map_err(|e| Error::internal(format!("the registry names the invalid URL {text:?}: {e}")))
+        .map_err(|e| Error::internal(format!("the registry returned the invalid URL {text:?}: {e}")))
 }
 
 pub(super) fn is_tls(url: &Uri) -> bool {

@@ -160,7 +160,7 @@ impl Blobs {
             .map_err(within)?;
         if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
             return Err(Error::invalid(format!(
-                "{}: more than {DOCUMENT_BYTES_MAX} bytes are too many for a JSON document",
+                "{}: JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes",
                 Self::name(digest)
             )));
         }

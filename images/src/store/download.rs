@@ -176,7 +176,7 @@ fn fill(
         if error.kind != Kind::Internal || tries == TRIES_MAX {
             return Err(error);
         }
-        log::info!("blob {}: {error}; going on", link.digest);
+        log::info!("failed to download blob {}: {error}; retrying", link.digest);
         std::thread::sleep(PAUSE * 2_u32.pow(tries - 1));
     }
     Ok(filling.hasher.finish())
@@ -234,7 +234,7 @@ impl Filling {
             }
             if self.count + count as u64 > self.size {
                 return Err(Error::invalid(format!(
-                    "more bytes than the {} that its manifest says",
+                    "received more than the {} bytes that its manifest specifies",
                     self.size
                 )));
             }

@@ -264,7 +264,7 @@ impl Inner {
                 continue;
             };
             freed += self.collect(&in_use.images)?.1;
-            log::info!("image {name} goes: the card is full, and nobody uses it");
+            log::info!("removed unused image {name}: the disk is low on space");
         }
     }
 
@@ -291,7 +291,7 @@ impl Inner {
         freed += early.freed;
         empty_trash(early.trash);
         if freed > 0 {
-            log::info!("{freed} bytes of images that did not come whole go: the card is full");
+            log::info!("removed {freed} bytes of incomplete images: the disk is low on space");
         }
         Ok(())
     }

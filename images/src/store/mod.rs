@@ -134,7 +134,7 @@ impl Store {
         let table = Table::read(&folder).unwrap_or_else(|why| {
             let mut table = Table::before(&folder);
             recovery::complete(&mut table, &blobs, &layers);
-            log::error!("{why}: {} images were found again", table.records.len());
+            log::error!("{why}: recovered {} images, which are available again", table.records.len());
             // Save it, or the next start would have to rebuild it again.
             if let Err(e) = table.write(&folder) {
                 log::warn!("{e}");
@@ -308,7 +308,7 @@ impl Inner {
         let table = state.table.clone();
         let swept = self.sweep(state, table, &|layer| early.contains(layer));
         swept.unwrap_or_else(|e| {
-            log::debug!("layers of an image that did not come stay for now: {e}");
+            log::debug!("failed to remove the layers of an incomplete image: {e}");
             Swept::default()
         })
     }

@@ -140,7 +140,7 @@ impl Table {
         let table: Self = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
         if table.version != VERSION {
             return Err(damaged(format!(
-                "version {} is not {VERSION}",
+                "found version {}, expected {VERSION}",
                 table.version
             )));
         }

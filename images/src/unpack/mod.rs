@@ -123,7 +123,8 @@ impl Sieve {
         let mut husk = self.husk.borrow_mut();
         let told = husk.as_mut().map(say);
         if let Some(Err(error)) = told {
-            log::info!("a layer stays packed as well: {error}");
+            log::info!("failed to write the tar-split metadata of a layer, keeping its blob file: \
+             {error}");
             *husk = None;
         }
     }

@@ -153,7 +153,7 @@ fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Member> {
         )));
     }
     let owner = |id: u64| {
-        u32::try_from(id).map_err(|_| invalid(format!("owner {id} does not fit 32 bits")))
+        u32::try_from(id).map_err(|_| invalid(format!("owner ID {id} does not fit in 32 bits")))
     };
     let device = |number: io::Result<Option<u32>>| number.ok().flatten().unwrap_or(0);
     Ok(Member {

@@ -385,7 +385,7 @@ impl Read for Tar<'_> {
 }
 
 fn changed() -> io::Error {
-    invalid("its folder has other contents than its tar")
+    invalid("the layer's directory does not match its tar-split metadata")
 }
 
 fn read(file: &File, at: u64, length: u64) -> io::Result<Vec<u8>> {
