@@ -59,7 +59,8 @@ impl Host {
             (None, None, by_variable) => by_variable.or_else(context::current),
             (None, Some(host), Some(ignored)) if ignored != "default" => {
                 exit::warn(&format!(
-                    "WARNING: DOCKER_CONTEXT={ignored} is ignored, because the host {host} is named"
+                    "WARNING: DOCKER_CONTEXT={ignored} is ignored because the host {host} \
+                     is set explicitly"
                 ));
                 None
             }

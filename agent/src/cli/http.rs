@@ -277,7 +277,7 @@ impl Client {
             let upgraded = hyper::upgrade::on(response).await.map_err(|e| broken(&e))?;
             let parts = upgraded
                 .downcast::<FuturesIo<Stream>>()
-                .map_err(|_| broken(&"the connection is of another kind"))?;
+                .map_err(|_| broken(&"unexpected connection type"))?;
             let stream = parts.io.into_inner().into_inner().map_err(|e| broken(&e))?;
             stream.set_nonblocking(false).map_err(|e| broken(&e))?;
             Ok((stream, parts.read_buf.to_vec()))

@@ -39,7 +39,8 @@ pub(super) const COMMANDS: &[Command] = &[
         "Load images from an archive",
         Arity::Exactly(0),
         &[
-            "i input string Read this file, not standard input\nq quiet bool Show no progress",
+            "i input string Read from this file instead of standard input\nq quiet bool \
+             Suppress progress output",
             PLATFORM,
         ],
         load,
@@ -47,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["image save", "save"],
         "[OPTIONS] IMAGE [IMAGE...]",
-        "Write images as an archive",
+        "Save images to an archive",
         Arity::AtLeast(1),
         &[
             "o output string Write to this file, not to standard output",
@@ -61,14 +62,15 @@ pub(super) const COMMANDS: &[Command] = &[
         "Make an image of a root file system's archive",
         Arity::AtLeast(1),
         &[
-            "c change list Apply a Dockerfile instruction\nm message string Comment of the image\n. platform string Platform of the image",
+            "c change list Apply a Dockerfile instruction\nm message string Set the \
+             commit message of the image\n. platform string Set the platform of the image",
         ],
         import,
     ),
     Command::new(
         &["image pull", "pull"],
         "[OPTIONS] NAME[:TAG|@DIGEST]",
-        "Fetch an image from a registry",
+        "Download an image from a registry",
         Arity::Exactly(1),
         &[
             "a all-tags bool Fetch every tag\nq quiet bool Print the name only\n. platform string Platform to fetch\n. disable-content-trust bool Accepted, without effect",
@@ -78,7 +80,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["image prefetch"],
         "[OPTIONS] NAME[:TAG|@DIGEST]",
-        "Bring an image to the swarm's nodes before a task needs it",
+        "Download an image to the swarm's nodes before a task needs it",
         Arity::Exactly(1),
         &[
             ". constraint list Only nodes that meet this (node.labels.disk==ssd)\nq quiet bool Show no progress",
@@ -98,7 +100,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["image tag", "tag"],
         "SOURCE_IMAGE[:TAG] TARGET_IMAGE[:TAG]",
-        "Give an image another name",
+        "Add a tag to an image",
         Arity::Exactly(2),
         &[],
         tag,
@@ -109,7 +111,8 @@ pub(super) const COMMANDS: &[Command] = &[
         "Remove images",
         Arity::AtLeast(1),
         &[
-            "f force bool Remove though other names or stopped containers use it\n. no-prune bool Keep untagged parents",
+            "f force bool Remove the image even if other tags or stopped containers refer \
+             to it\n. no-prune bool Keep untagged parents",
             PLATFORM,
         ],
         remove,
@@ -117,18 +120,18 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["image inspect"],
         "[OPTIONS] IMAGE [IMAGE...]",
-        "Show all there is to know of images",
+        "Display detailed information on images",
         Arity::AtLeast(1),
         &[
             inspect::FLAGS,
-            ". platform string Only this platform's image",
+            ". platform string Inspect the image for this platform only",
         ],
         |inv| inspect::of_type(inv, "image"),
     ),
     Command::new(
         &["image history", "history"],
         "[OPTIONS] IMAGE",
-        "Show how an image was made",
+        "Show the history of an image",
         Arity::Exactly(1),
         &["\
 . format string Print by a template, table TEMPLATE, or json
@@ -144,7 +147,9 @@ q quiet bool Only ids
         "Remove unused images",
         Arity::Exactly(0),
         &[
-            "a all bool Images with names too\n. filter filter Remove only these (until=…, label=…)\nf force bool Do not ask",
+            "a all bool Remove all unused images, not just dangling ones\n. filter filter \
+             Remove only matching images (until=…, label=…)\nf force bool Do not prompt \
+             for confirmation",
         ],
         prune,
     ),

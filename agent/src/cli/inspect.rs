@@ -8,7 +8,7 @@ use super::json;
 use super::json::Value;
 use super::template::Scope;
 
-pub(super) const FLAGS: &str = "f format string Print by a template, or json";
+pub(super) const FLAGS: &str = "f format string Format output using a template, or json";
 
 const TOP_FLAGS: &str = "\
 f format string Print by a template, or json
@@ -18,7 +18,7 @@ s size bool Add a container's sizes
 pub(super) const COMMAND: Command = Command::new(
     &["inspect"],
     "[OPTIONS] NAME|ID [NAME|ID...]",
-    "Show all there is to know of objects of any type",
+    "Display detailed information on objects of any type",
     Arity::AtLeast(1),
     &[TOP_FLAGS],
     run,

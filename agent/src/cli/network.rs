@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["network create"],
         "[OPTIONS] NETWORK",
-        "Make a network",
+        "Create a network",
         Arity::Exactly(1),
         &["\
 . attachable bool Let standalone containers join a swarm network
@@ -55,11 +55,11 @@ q quiet bool Only ids"],
     Command::new(
         &["network inspect"],
         "[OPTIONS] NETWORK [NETWORK...]",
-        "Show all there is to know of networks",
+        "Display detailed information on networks",
         Arity::AtLeast(1),
         &[
             inspect::FLAGS,
-            "v verbose bool Services and tasks of all nodes too",
+            "v verbose bool Include the services and tasks of all nodes",
         ],
         |inv| inspect::of_type(inv, "network"),
     ),
@@ -74,7 +74,7 @@ q quiet bool Only ids"],
     Command::new(
         &["network connect"],
         "[OPTIONS] NETWORK CONTAINER",
-        "Join a container to a network",
+        "Connect a container to a network",
         Arity::Exactly(2),
         &["\
 . alias list Another name of the container in the network
@@ -89,9 +89,9 @@ q quiet bool Only ids"],
     Command::new(
         &["network disconnect"],
         "[OPTIONS] NETWORK CONTAINER",
-        "Take a container off a network",
+        "Disconnect a container from a network",
         Arity::Exactly(2),
-        &["f force bool Also when the container is gone"],
+        &["f force bool Disconnect even if the container is gone"],
         disconnect,
     ),
     Command::new(
@@ -99,7 +99,8 @@ q quiet bool Only ids"],
         "[OPTIONS]",
         "Remove unused networks",
         Arity::Exactly(0),
-        &[". filter filter Remove only these (until=…, label=…)\nf force bool Do not ask"],
+        &[". filter filter Remove only matching networks (until=…, label=…)\nf force bool \
+         Do not prompt for confirmation"],
         prune,
     ),
 ];

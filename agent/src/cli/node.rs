@@ -27,15 +27,15 @@ q quiet bool Only ids"],
     Command::new(
         &["node inspect"],
         "[OPTIONS] self|NODE [NODE...]",
-        "Show all there is to know of nodes",
+        "Display detailed information on nodes",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print for people"],
+        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
         inspect_nodes,
     ),
     Command::new(
         &["node ps"],
         "[OPTIONS] [NODE...]",
-        "List the tasks of nodes, of this one unless told otherwise",
+        "List the tasks of nodes (default: the current node)",
         Arity::Any,
         &[task::FLAGS],
         ps,
@@ -43,7 +43,7 @@ q quiet bool Only ids"],
     Command::new(
         &["node update"],
         "[OPTIONS] NODE",
-        "Change a node",
+        "Update a node",
         Arity::Exactly(1),
         &["\
 . availability string active, pause or drain
@@ -55,7 +55,7 @@ q quiet bool Only ids"],
     Command::new(
         &["node promote"],
         "NODE [NODE...]",
-        "Make nodes managers",
+        "Promote nodes to managers",
         Arity::AtLeast(1),
         &[],
         |inv| {
@@ -69,7 +69,7 @@ q quiet bool Only ids"],
     Command::new(
         &["node demote"],
         "NODE [NODE...]",
-        "Make managers workers",
+        "Demote managers to workers",
         Arity::AtLeast(1),
         &[],
         |inv| change_role(inv, "worker", "Manager {} demoted in the swarm."),
@@ -87,7 +87,7 @@ q quiet bool Only ids"],
         "[OPTIONS]",
         "Remove all workers that are down",
         Arity::Exactly(0),
-        &["f force bool Do not ask"],
+        &["f force bool Do not prompt for confirmation"],
         prune,
     ),
 ];
@@ -513,7 +513,9 @@ fn prune_warning(nodes: &[Value]) -> Option<String> {
     }
     (!named.is_empty()).then(|| {
         format!(
-            "WARNING! This will remove all workers that are down:\n{named}One that comes back stops its containers, and must join again.\nAre you sure you want to continue?"
+            "WARNING! This will remove all workers that are down:\n{named}A removed \
+             worker that reconnects stops its containers and must join again.\nAre you \
+             sure you want to continue?"
         )
     })
 }

@@ -48,9 +48,9 @@ l label list Label of the secret
     Command::new(
         &["secret inspect"],
         "[OPTIONS] SECRET [SECRET...]",
-        "Show all there is to know of secrets, but their content",
+        "Display detailed information on secrets, excluding their content",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print for people"],
+        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
         |inv| show(inv, SECRET),
     ),
     Command::new(
@@ -85,9 +85,9 @@ l label list Label of the config
     Command::new(
         &["config inspect"],
         "[OPTIONS] CONFIG [CONFIG...]",
-        "Show all there is to know of configs",
+        "Display detailed information on configs",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print for people"],
+        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
         |inv| show(inv, CONFIG),
     ),
     Command::new(

@@ -34,7 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["service create"],
         "[OPTIONS] IMAGE [COMMAND] [ARG...]",
-        "Make a service",
+        "Create a service",
         Arity::AtLeast(1),
         &[flags::SHARED, flags::CREATE],
         create::run,
@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["service update"],
         "[OPTIONS] SERVICE",
-        "Change a service",
+        "Update a service",
         Arity::Exactly(1),
         &[flags::SHARED, flags::UPDATE],
         update::run,
@@ -51,7 +51,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["service scale"],
         "SERVICE=REPLICAS [SERVICE=REPLICAS...]",
-        "Change how many tasks services run",
+        "Scale services to a number of replicas",
         Arity::AtLeast(1),
         &["d detach bool Do not wait for the services to settle"],
         update::scale,
@@ -83,9 +83,9 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["service inspect"],
         "[OPTIONS] SERVICE [SERVICE...]",
-        "Show all there is to know of services",
+        "Display detailed information on services",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print for people"],
+        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
         pretty::run,
     ),
     Command::new(

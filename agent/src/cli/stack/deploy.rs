@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const COMMAND: Command = Command::new(
     &["stack deploy", "stack up"],
     "[OPTIONS] STACK",
-    "Deploy a stack, or change it to what its files say now",
+    "Deploy a new stack or update an existing stack",
     Arity::Exactly(1),
     &[
         FILES,

@@ -17,7 +17,7 @@ pub(super) const LIST: Command = Command::new(
     "[OPTIONS]",
     "List stacks",
     Arity::Exactly(0),
-    &[". format string Print by a template, table TEMPLATE, or json"],
+    &[". format string Format output using a template, table TEMPLATE, or json"],
     list,
 );
 
@@ -42,7 +42,7 @@ pub(super) const SERVICES: Command = Command::new(
 pub(super) const REMOVE: Command = Command::new(
     &["stack rm", "stack remove", "stack down"],
     "[OPTIONS] STACK [STACK...]",
-    "Remove stacks; volumes stay",
+    "Remove stacks but keep their volumes",
     Arity::AtLeast(1),
     &["d detach bool Do not wait until their tasks are gone (the default)"],
     remove,

@@ -36,11 +36,11 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["stack config"],
         "[OPTIONS]",
-        "Print stack files as one, merged and with their variables filled in",
+        "Print the stack files after merging and variable interpolation",
         Arity::Exactly(0),
         &[
             FILES,
-            ". skip-interpolation bool Leave variables as they are",
+            ". skip-interpolation bool Do not interpolate variables",
         ],
         config,
     ),
