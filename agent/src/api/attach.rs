@@ -75,7 +75,7 @@ async fn ask_here<B: Backend>(node: &B, attach: Attach) -> Result<Vec<Address>> 
     match node.request(Request::Attach(Box::new(attach))).await? {
         Answer::Attached(addresses) => Ok(addresses),
         other => Err(Error::internal(format!(
-            "an attachment was answered with {other:?}"
+            "unexpected response to a network attach request: {other:?}"
         ))),
     }
 }
@@ -161,7 +161,7 @@ pub(super) async fn join<B: Backend>(
                 volumes: true,
             };
             if let Err(e) = node.container_remove(container.as_str(), options).await {
-                log::warn!("container {container} that joined no network: {e}");
+                log::warn!("failed to remove container {container}, which joined no network: {e}");
             }
             give_back(node, container, None).await;
             return Err(error);
@@ -200,7 +200,7 @@ pub(super) async fn connect<B: Backend>(
     let body = serde_json::to_value(&attach).unwrap_or_default();
     let addresses = match proxy::ask(node, Method::POST, ATTACHMENTS, Some(&body)).await? {
         Some(addresses) => serde_json::from_slice(&addresses)
-            .map_err(|e| Error::internal(format!("the leader's answer: {e}")))?,
+            .map_err(|e| Error::internal(format!("invalid response from the leader: {e}")))?,
         None => ask_here(node, attach).await?,
     };
     give(&mut settings, &addresses);
@@ -252,7 +252,8 @@ pub(super) async fn give_back<B: Backend>(
         Err(error) => Err(error),
     };
     if let Err(error) = told {
-        log::debug!("addresses of container {container} stay with it for now: {error}");
+        log::debug!("failed to release the addresses of container {container}; they remain allocated \
+         for now: {error}");
     }
 }
 

@@ -189,7 +189,7 @@ pub(super) async fn whole(body: &mut RequestBody, limit: usize) -> Result<Vec<u8
     let late = async {
         smol::Timer::after(BODY_TIMEOUT).await;
         Err(Error::invalid(format!(
-            "request body did not come within {BODY_TIMEOUT:?}"
+            "request body was not received within {BODY_TIMEOUT:?}"
         )))
     };
     collect(body, limit).or(late).await

@@ -235,7 +235,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         let body = serde_json::to_value(&spec).unwrap_or_default();
         match proxy::ask(&call.node, Method::POST, SWARM_NETWORKS, Some(&body)).await? {
             Some(id) => serde_json::from_slice(&id)
-                .map_err(|e| Error::internal(format!("the leader's answer: {e}")))?,
+                .map_err(|e| Error::internal(format!("invalid response from the leader: {e}")))?,
             None => create_in_swarm(&call.node, spec).await?,
         }
     } else {
@@ -261,7 +261,7 @@ async fn is_of_swarm<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<bool> {
             "cannot create a swarm scoped network when swarm is not active",
         )),
         other => Err(Error::invalid(format!(
-            "invalid network scope \"{other}\": local or swarm"
+            "invalid network scope \"{other}\": must be local or swarm"
         ))),
     }
 }
@@ -270,7 +270,7 @@ async fn create_in_swarm<B: Backend>(node: &B, spec: NetworkSpec) -> Result<Netw
     match node.request(Request::NetworkCreate(Box::new(spec))).await? {
         Answer::Network(id) => Ok(id),
         other => Err(Error::internal(format!(
-            "network create was answered with {other:?}"
+            "unexpected response to network create: {other:?}"
         ))),
     }
 }

@@ -173,8 +173,8 @@ fn bind(host: &str, files: Option<&Files>) -> Result<Socket> {
 fn bind_tcp(address: &str, files: Option<&Files>) -> Result<Listener> {
     let files = files.ok_or_else(|| {
         Error::invalid(
-            "TCP needs --tlscacert, --tlscert and --tlskey; \
-             without certificates, come by ssh: docker -H ssh://user@node",
+            "TCP requires --tlscacert, --tlscert and --tlskey; without certificates, \
+             connect over SSH: docker -H ssh://user@node",
         )
     })?;
     let address = match address.parse::<IpAddr>() {

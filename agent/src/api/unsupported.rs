@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::json;
 
 const BUILDS: &str =
-    "skep does not build images: build them elsewhere and bring them with `docker load`";
+    "skep does not build images: build them elsewhere and load them with `docker load`";
 const PLUGINS: &str = "skep has no plugins: its drivers are in its one binary";
 const CLUSTER_VOLUMES: &str = "skep has no cluster volumes: their plugins need dockerd; \
                                use the local driver, with NFS where tasks move";

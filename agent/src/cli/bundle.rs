@@ -28,7 +28,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["bundle inspect"],
         "[OPTIONS] BUNDLE [BUNDLE...]",
-        "Show what bundles bring",
+        "Show the contents of bundles",
         Arity::AtLeast(1),
         &[inspect::FLAGS],
         |inv| {
@@ -41,7 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["bundle verify"],
         "[OPTIONS] BUNDLE",
-        "Check that a bundle is whole, and who signed it",
+        "Verify the integrity and signature of a bundle",
         Arity::Exactly(1),
         &[KEYS],
         verify,

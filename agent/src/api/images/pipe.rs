@@ -40,7 +40,7 @@ impl Read for SteadyReader {
 fn read_within(most: Duration, from: &mut Reader, buffer: &mut [u8]) -> io::Result<usize> {
     let silence = async {
         smol::Timer::after(most).await;
-        let message = format!("nothing came for {most:?}");
+        let message = format!("no data received for {most:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, message))
     };
     smol::future::block_on(smol::future::or(from.read(buffer), silence))

@@ -106,7 +106,7 @@ async fn fetch<B: Backend>(
     login: Option<Login>,
     to: &Sender<Result<Value>>,
 ) -> Result<()> {
-    let status = format!("{name} comes from its registry, to one node for all");
+    let status = format!("Pulling {name} from its registry to one node for distribution to the others");
     let _ = to.send(Ok(json!({"status": status}))).await;
     let platforms: BTreeSet<Platform> = nodes.iter().map(|(about, _)| platform(about)).collect();
     let name = name.to_owned();
@@ -179,7 +179,7 @@ async fn send<B: Backend>(
     match lack {
         0 => Ok(()),
         lack => Err(Error::unavailable(format!(
-            "{lack} of {all} nodes have not got the image"
+            "{lack} of {all} nodes did not receive the image"
         ))),
     }
 }

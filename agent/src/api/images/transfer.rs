@@ -207,7 +207,7 @@ async fn save<B: Backend>(call: Call<B>, names: Vec<String>) -> Result<Reply> {
 
 pub(super) async fn create<B: Backend>(call: Call<B>) -> Result<Reply> {
     match (call.query.text("fromImage"), call.query.text("fromSrc")) {
-        ("", "") => Err(Error::invalid("one of fromImage and fromSrc is needed")),
+        ("", "") => Err(Error::invalid("either fromImage or fromSrc is required")),
         ("", "-") => import(call).await,
         ("", _) => Err(Error::not_implemented(
             "import from an address is not supported: fetch the file and import it from \"-\"",

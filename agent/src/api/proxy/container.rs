@@ -58,7 +58,7 @@ pub(super) async fn new_exec<B: Backend>(
         return Ok(answered.into_reply(None));
     }
     let made: Value = serde_json::from_slice(&answered.into_bytes().await?)
-        .map_err(|e| Error::internal(format!("what node {} made: {e}", contact.node)))?;
+        .map_err(|e| Error::internal(format!("invalid create response from node {}: {e}", contact.node)))?;
     if let Some(id) = made.get("Id").and_then(Value::as_str) {
         execs.remember(id.to_owned(), contact);
     }

@@ -277,6 +277,6 @@ where
     };
     let bytes = answered.into_bytes().await?;
     let value = serde_json::from_slice(&bytes)
-        .map_err(|e| Error::internal(format!("the leader's answer to {uri}: {e}")))?;
+        .map_err(|e| Error::internal(format!("invalid response from the leader to {uri}: {e}")))?;
     Ok(Some(value))
 }

@@ -73,7 +73,8 @@ fn check_access(asked: &Asked, pattern: &str) -> Result<()> {
         Origin::Limited => "--worker-access none, or --no-worker-requests",
     };
     Err(Error::forbidden(format!(
-        "{} {} is refused for clients of workers ({setting}): ask at a manager's own socket",
+        "{} {} is refused for clients of workers ({setting}): send the request to a \
+         manager's own socket",
         asked.head.method,
         asked.head.uri.path()
     )))

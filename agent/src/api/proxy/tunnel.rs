@@ -127,7 +127,7 @@ pub(super) async fn ask<B: Backend>(
     let stream = node.dial(to).await.map_err(Failed::Unreached)?;
     let place = format!("node {} at {}", to.node, to.addr);
     let failure =
-        |error: hyper::Error| Error::unavailable(format!("{place} did not answer: {error}"));
+        |error: hyper::Error| Error::unavailable(format!("{place} did not respond: {error}"));
     let lost = |error| Failed::Lost(failure(error));
     let shaken = http1::handshake(FuturesIo::new(stream)).await;
     let (mut sender, connection) = shaken.map_err(lost)?;
@@ -150,7 +150,7 @@ pub(super) async fn ask<B: Backend>(
             Some(patience) => drop(smol::Timer::after(patience).await),
         }
         Err(Failed::Lost(Error::unavailable(format!(
-            "{place} did not answer within {patience:?}"
+            "{place} did not respond within {patience:?}"
         ))))
     };
     let response = answer.or(late).await?;
@@ -228,7 +228,7 @@ impl Answered {
             return match upgrade {
                 Some(client) => self.switch(client),
                 None => reply::failure(&Error::internal(
-                    "another node switched a connection that was not to switch",
+                    "another node upgraded a connection without an upgrade request",
                 )),
             };
         }
@@ -281,7 +281,7 @@ impl Answered {
         if !self.status().is_success() {
             return match self.into_bytes().await {
                 Err(error) => Err(error),
-                Ok(_) => Err(Error::internal("another node gave two answers")),
+                Ok(_) => Err(Error::internal("another node returned an inconsistent response")),
             };
         }
         let body = self.response.into_body();
@@ -304,7 +304,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> Error {
             _ => Kind::Internal,
         },
         message: message.map_or_else(
-            || format!("another node answered {status}"),
+            || format!("another node responded with {status}"),
             |message| message.to_owned(),
         ),
     }
@@ -318,7 +318,7 @@ fn pieces(
     smol::stream::unfold((body, connection), |(mut body, connection)| async {
         let piece = call::next_piece(&mut body).await?;
         let piece =
-            piece.map_err(|e| Error::unavailable(format!("the answering node is lost: {e}")));
+            piece.map_err(|e| Error::unavailable(format!("lost the connection to the responding node: {e}")));
         Some((piece, (body, connection)))
     })
 }

@@ -90,7 +90,7 @@ async fn init<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     {
         Answer::Node(id) => Ok(reply::json(&id)),
         other => Err(Error::internal(format!(
-            "swarm init was answered with {other:?}"
+            "unexpected response to swarm init: {other:?}"
         ))),
     }
 }

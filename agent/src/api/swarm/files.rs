@@ -54,7 +54,7 @@ impl Body {
             )));
         }
         let data = STANDARD.decode(&self.data);
-        let data = data.map_err(|e| Error::invalid(format!("{noun} Data is no base64: {e}")))?;
+        let data = data.map_err(|e| Error::invalid(format!("{noun} Data is not valid base64: {e}")))?;
         Ok(Box::new(FileSpec {
             name: self.name,
             labels: self.labels,
@@ -97,7 +97,7 @@ async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> 
     {
         Answer::File(id) => Ok(reply::created(&json!({"ID": id}))),
         other => Err(Error::internal(format!(
-            "{} create was answered with {other:?}",
+            "unexpected response to {} create: {other:?}",
             kind.noun()
         ))),
     }

@@ -89,7 +89,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     match call.node.request(Request::NodePrune).await? {
         Answer::Pruned(nodes) => Ok(reply::json(&json!({"NodesDeleted": nodes}))),
         other => Err(Error::internal(format!(
-            "node prune was answered with {other:?}"
+            "unexpected response to node prune: {other:?}"
         ))),
     }
 }

@@ -92,7 +92,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
             Ok(reply::created(&reply::omit_empty(value, &["Warnings"])))
         }
         other => Err(Error::internal(format!(
-            "service create was answered with {other:?}"
+            "unexpected response to service create: {other:?}"
         ))),
     }
 }

@@ -23,7 +23,7 @@ use std::path::Path;
 pub(super) const COMMAND: Command = Command::new(
     &["bundle deploy"],
     "[OPTIONS] BUNDLE [STACK]",
-    "Bring a bundle's images to the node, and its stack to the swarm",
+    "Load a bundle's images on the node and deploy its stack to the swarm",
     Arity::Between(1, 2),
     &[
         KEYS,
@@ -76,8 +76,8 @@ fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
         let names_file = !["", "/"].contains(&content.file.as_str());
         if names_file || !content.environment.name.is_empty() {
             return Err(Exit::failure(format!(
-                "the bundle's stack takes {name} from this machine: make the bundle with \
-                 \"bundle create\""
+                "the bundle's stack reads {name} from this machine: create the bundle \
+                 with \"bundle create\""
             )));
         }
     }

@@ -21,7 +21,7 @@ pub(super) fn source<'a>(
     if inv.client.get("/version")?.text("Platform.Name") == "skep" {
         return Ok(Box::new(Node(inv)));
     }
-    let name = format!("the Docker at {}", inv.client.host());
+    let name = format!("the Docker daemon at {}", inv.client.host());
     let mut held = Vec::new();
     for image in images {
         // Without a tag, dockerd would save every tag of the repository.
@@ -48,7 +48,8 @@ pub(super) fn source<'a>(
         io::copy(&mut saved, &mut file).map(|_| file)
     });
     let file =
-        file.map_err(|e| Exit::failure(format!("what {name} saves, beside {output}: {e}")))?;
+        file.map_err(|e| Exit::failure(format!("failed to write the image saved by {name} to a temporary file next to {output}: \
+         {e}")))?;
     let archive = Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref());
     let archive = Some(archive.map_err(|e| Exit::failure(format!("what {name} saves: {e}")))?);
     Ok(Box::new(Saved { name, archive }))
@@ -91,7 +92,7 @@ impl Source for Node<'_> {
             return Ok(None);
         };
         let told: Distribution = serde_json::from_str(&text)
-            .map_err(|e| Error::internal(format!("the node's answer to {path}: {e}")))?;
+            .map_err(|e| Error::internal(format!("invalid response from the node to {path}: {e}")))?;
         Ok(Some(told.descriptor))
     }
 

@@ -51,7 +51,7 @@ pub(super) fn ask(inv: &Invocation, prompt: &str) -> Outcome<String> {
 
 pub(super) fn seal(secrets: &Secrets, passphrase: &str) -> Outcome<Vec<u8>> {
     let mut salt = [0; SALT_BYTES];
-    let no_chance = |_| Exit::failure("the kernel has no random numbers");
+    let no_chance = |_| Exit::failure("failed to get random bytes from the kernel");
     SystemRandom::new().fill(&mut salt).map_err(no_chance)?;
     let encoded: BTreeMap<&String, String> = secrets
         .iter()
@@ -60,7 +60,7 @@ pub(super) fn seal(secrets: &Secrets, passphrase: &str) -> Outcome<Vec<u8>> {
     let mut bytes = to_json(&encoded)?;
     let key = key(passphrase, &salt, ROUNDS)?;
     key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut bytes)
-        .map_err(|_| Exit::failure("the secrets are too large to be sealed"))?;
+        .map_err(|_| Exit::failure("the secrets are too large to encrypt"))?;
     to_json(&Sealed {
         rounds: ROUNDS.get(),
         salt: STANDARD.encode(salt),

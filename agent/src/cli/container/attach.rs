@@ -115,7 +115,7 @@ impl Attached {
         let copied = match (self.output.take(), self.input.take()) {
             (Some(output), _) => output
                 .join()
-                .unwrap_or_else(|_| Err(io::Error::other("output copy gave up"))),
+                .unwrap_or_else(|_| Err(io::Error::other("the output copy thread panicked"))),
             (None, Some(input)) => {
                 let _ = input.join();
                 Ok(())

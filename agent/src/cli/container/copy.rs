@@ -247,7 +247,7 @@ fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
             |why: &str| Exit::failure(format!("refusing archive entry {}: {why}", name.display()));
         let below = place
             .rebase(&name)
-            .ok_or_else(|| refused("it would leave the destination"))?;
+            .ok_or_else(|| refused("its path is outside the destination"))?;
         if below.as_os_str().is_empty() {
             // This entry is the destination itself, which already exists.
             continue;
@@ -277,7 +277,7 @@ fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
             let link = entry
                 .link_name()
                 .map_err(broken)?
-                .ok_or_else(|| refused("it links to nothing"))?;
+                .ok_or_else(|| refused("it is a hard link without a target"))?;
             let to = place.rebase(&link).map(|below| root.join(below));
             let to = to.filter(|to| to.canonicalize().is_ok_and(|to| to.starts_with(&root)));
             let to = to.ok_or_else(|| refused("it links to what is not in the archive"))?;
@@ -356,7 +356,7 @@ fn to_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outc
     let sent = put(inv, container, &folder, Box::new(reader));
     let packed = packing
         .join()
-        .unwrap_or_else(|_| Err(io::Error::other("packing gave up")));
+        .unwrap_or_else(|_| Err(io::Error::other("the archiving thread panicked")));
     sent?;
     Ok(Some(packed?))
 }

@@ -27,7 +27,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container run", "run"],
         "[OPTIONS] IMAGE [COMMAND] [ARG...]",
-        "Make a container from an image and run it",
+        "Create and run a container from an image",
         Arity::AtLeast(1),
         &[run::RUN_FLAGS, config::FLAGS],
         run::run,
@@ -36,7 +36,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container create", "create"],
         "[OPTIONS] IMAGE [COMMAND] [ARG...]",
-        "Make a container from an image",
+        "Create a container from an image",
         Arity::AtLeast(1),
         &[config::FLAGS],
         run::run_create,
@@ -54,7 +54,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container attach", "attach"],
         "[OPTIONS] CONTAINER",
-        "Join this terminal to a running container's streams",
+        "Attach this terminal to a running container's streams",
         Arity::Exactly(1),
         &[attach::FLAGS],
         attach::run_attach,
@@ -78,7 +78,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container cp", "cp"],
         "[OPTIONS] CONTAINER:SRC_PATH DEST_PATH|- or SRC_PATH|- CONTAINER:DEST_PATH",
-        "Copy files between a container and here",
+        "Copy files between a container and the local file system",
         Arity::Exactly(2),
         &[copy::FLAGS],
         copy::run,
@@ -86,7 +86,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container stats", "stats"],
         "[OPTIONS] [CONTAINER...]",
-        "Show what containers use, as it changes",
+        "Show live resource usage of containers",
         Arity::Any,
         &[stats::FLAGS],
         stats::run,
@@ -94,7 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container inspect"],
         "[OPTIONS] CONTAINER [CONTAINER...]",
-        "Show all there is to know of containers",
+        "Show detailed information about containers",
         Arity::AtLeast(1),
         &[super::inspect::FLAGS, "s size bool Add their sizes"],
         |inv| super::inspect::of_type(inv, "container"),
@@ -134,7 +134,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container kill", "kill"],
         "[OPTIONS] CONTAINER [CONTAINER...]",
-        "Send running containers a signal, KILL unless told otherwise",
+        "Send a signal to running containers (KILL by default)",
         Arity::AtLeast(1),
         &["s signal string Signal to send"],
         plain::kill,
@@ -160,7 +160,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container unpause", "unpause"],
         "CONTAINER [CONTAINER...]",
-        "Let frozen containers run on",
+        "Resume paused containers",
         Arity::AtLeast(1),
         &[],
         plain::unpause,
@@ -201,7 +201,8 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["top"],
         "[CONTAINER [ps OPTIONS]]",
-        "Show a container's processes; without one, how busy the swarm's nodes are",
+        "Show a container's processes, or the load of the swarm's nodes if no container \
+         is given",
         Arity::Any,
         &[],
         plain::top_or_nodes,
@@ -241,7 +242,8 @@ p pause bool Pause the container meanwhile (the default)"],
         "[OPTIONS]",
         "Remove all stopped containers",
         Arity::Exactly(0),
-        &[". filter filter Remove only these (until=…, label=…)\nf force bool Do not ask"],
+        &[". filter filter Remove only containers that match (until=…, label=…)\nf force \
+         bool Do not prompt for confirmation"],
         plain::prune,
     ),
 ];

@@ -50,7 +50,7 @@ impl Missing {
     fn note_more(&mut self, more: usize) {
         if more > 0 {
             self.0.insert(format!(
-                "{more} more tasks have logs: ask for those of single tasks"
+                "{more} more tasks have logs: request the logs of individual tasks"
             ));
         }
     }

@@ -155,7 +155,7 @@ async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
     let (node, id) = (call.node.clone(), call.param("id"));
     let known = match proxy::ask(&node, Method::GET, &noun.address(id), None).await? {
         Some(bytes) => serde_json::from_slice(&bytes)
-            .map_err(|e| Error::internal(format!("whose logs those of {id} are: {e}")))?,
+            .map_err(|e| Error::internal(format!("invalid list of log sources for {id}: {e}")))?,
         None => own(&node, noun, id).await?,
     };
     let style = LogStyle {
@@ -178,7 +178,7 @@ async fn look<B: Backend>(node: &B, service: &str) -> Option<Vec<Source>> {
         Ok(Some(known)) => known,
         Ok(None) => own(node, Noun::Service, service).await.ok()?,
         Err(error) => {
-            log::debug!("whose logs those of {service} are: {error}");
+            log::debug!("failed to get the log sources of service {service}: {error}");
             return None;
         }
     };
