@@ -41,7 +41,7 @@ pub(crate) fn host(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
             Ok(found.into_iter().map(|ip| (ip, port).into()).collect())
         }
         _ => by_system().map_err(|_| {
-            let message = format!("no host answers to the name {name}, by mDNS or DNS");
+            let message = format!("cannot resolve {name} by mDNS or DNS");
             io::Error::new(io::ErrorKind::NotFound, message)
         }),
     }

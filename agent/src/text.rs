@@ -24,7 +24,7 @@ pub(crate) fn let_go() {
         };
         if done != 0 {
             let error = std::io::Error::last_os_error();
-            log::debug!("unused code stays mapped: {error}");
+            log::debug!("failed to release unused code pages: {error}");
         }
     }
 }

@@ -427,7 +427,7 @@ pub(crate) mod tests {
         let echo = thread::spawn(move || {
             let mut client = smol::block_on(listener.accept()).expect("accepts");
             let mut said = Vec::new();
-            client.read_to_end(&mut said).expect("hears the end");
+            client.read_to_end(&mut said).expect("reads to EOF");
             client.write_all(&said).expect("answers");
         });
         let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
@@ -446,7 +446,7 @@ pub(crate) mod tests {
     fn a_client_disconnect_closes_the_plaintext_stream() {
         let (listener, address, files) = listener("gone");
         let asks = sockopt::socket_keepalive(&listener.socket);
-        assert_eq!(asks, Ok(true), "of one that says nothing");
+        assert_eq!(asks, Ok(true), "keepalive must be enabled to detect silent clients");
         let accepted = thread::spawn(move || smol::block_on(listener.accept()).expect("accepts"));
         let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
         let mut client = accepted.join().expect("ends");

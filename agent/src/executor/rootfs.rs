@@ -161,7 +161,7 @@ fn of_process(pid: u32, id: &str) -> Result<Root> {
     match find() {
         Ok(Some(fd)) => Ok(Root::of(fd)),
         _ => Err(Error::conflict(format!(
-            "container {id} is just ending: try again"
+            "container {id} is exiting: try again"
         ))),
     }
 }
@@ -210,7 +210,7 @@ pub(super) fn make_places(layer: &Path) -> Result<()> {
     ];
     for error in made.into_iter().filter_map(std::io::Result::err) {
         if error.kind() != std::io::ErrorKind::AlreadyExists {
-            log::warn!("containers lack /.dockerenv or /etc/mtab: {error}");
+            log::warn!("failed to create /.dockerenv or /etc/mtab for containers: {error}");
         }
     }
     Ok(())
@@ -252,7 +252,7 @@ fn options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString>
     }
     if text.len() > OPTIONS_BYTES_MAX {
         return Err(Error::internal(format!(
-            "{} layers are more than overlayfs can be told of",
+            "{} layers are more than the overlayfs mount options can hold",
             layers.len()
         )));
     }
@@ -293,7 +293,7 @@ fn mounted(options: CString, layers: &[PathBuf]) -> Result<Root> {
     let opened = thread
         .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))?
         .join()
-        .map_err(|_| Error::internal("the thread that mounts a view ended early"))?;
+        .map_err(|_| Error::internal("the overlay mount thread panicked"))?;
     let fd = opened.map_err(|e| Error::internal(format!("cannot mount the file system: {e}")))?;
     Ok(Root::of(fd))
 }

@@ -349,7 +349,7 @@ impl Executor {
         let of = container.clone();
         crate::threads::unblock(move || {
             if let Err(error) = of.save_started(durability) {
-                log::error!("container {}: its state is not kept: {error}", of.id);
+                log::error!("container {}: failed to save its state: {error}", of.id);
             }
         })
         .await;
@@ -392,7 +392,8 @@ impl Executor {
     async fn not_started(&self, container: &Arc<Container>, failure: &Failure, by: By) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
-            log::warn!("container {id}: network after a failed start: {error}");
+            log::warn!("container {id}: failed to detach from the network after a failed start: \
+             {error}");
         }
         let folder = self.run_folder(id);
         let code = match failure.exit_code {

@@ -68,7 +68,8 @@ impl Executor {
         waiting.retain(|client| !client.to.is_closed());
         if waiting.len() >= WAITING_CLIENTS_MAX {
             return Err(Error::conflict(format!(
-                "container {}: {WAITING_CLIENTS_MAX} clients wait for its start already",
+                "container {}: {WAITING_CLIENTS_MAX} clients are already waiting for it \
+                 to start",
                 container.id
             )));
         }

@@ -58,14 +58,14 @@ impl Certificate {
         let public = key.subject_public_key.data.as_ref();
         if node_id(public).as_str() != node {
             return Err(refused(&format!(
-                "it says node {node}, but its key is node {}'s",
+                "it names node {node}, but its key belongs to node {}",
                 node_id(public)
             )));
         }
         let role = match one(name.iter_organizational_unit(), "OU")?.as_str() {
             WORKER => NodeRole::Worker,
             MANAGER => NodeRole::Manager,
-            other => return Err(refused(&format!("OU {other:?} is no role"))),
+            other => return Err(refused(&format!("OU {other:?} is not a valid role"))),
         };
         let validity = certificate.validity();
         let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
@@ -115,11 +115,11 @@ pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
     for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         found.push(der.map_err(|e| refused(&format!("not PEM: {e}")))?);
         if found.len() > CERTIFICATES_MAX {
-            return Err(refused("too many in one text"));
+            return Err(refused("too many certificates in the PEM data"));
         }
     }
     match found.is_empty() {
-        true => Err(refused("none in the text")),
+        true => Err(refused("no certificate in the PEM data")),
         false => Ok(found),
     }
 }
@@ -143,7 +143,7 @@ pub(super) fn public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>> {
 pub(super) fn x509<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>> {
     match X509Certificate::from_der(der) {
         Ok((&[], certificate)) => Ok(certificate),
-        Ok(_) => Err(refused("bytes follow it")),
+        Ok(_) => Err(refused("trailing data after the certificate")),
         Err(e) => Err(refused(&e.to_string())),
     }
 }
@@ -154,10 +154,10 @@ fn one<'a, 'b: 'a>(
     name: &str,
 ) -> Result<String> {
     let (Some(value), None) = (values.next(), values.next()) else {
-        return Err(refused(&format!("not one {name} in its subject")));
+        return Err(refused(&format!("expected exactly one {name} in its subject")));
     };
     let text = value.as_str();
-    let text = text.map_err(|_| refused(&format!("its {name} is no text")))?;
+    let text = text.map_err(|_| refused(&format!("its {name} is not a valid string")))?;
     Ok(text.to_owned())
 }
 

@@ -42,7 +42,7 @@ impl Clock {
     /// Loads the stored time. A corrupt record is treated as missing.
     pub(super) fn open(path: &Path) -> Self {
         let stored = disk::read_record::<Stored>(path).unwrap_or_else(|e| {
-            log::warn!("{e}; certificate time begins at the wall clock's");
+            log::warn!("{e}; initializing the certificate clock from the wall clock");
             None
         });
         let seen = stored.map_or(0, |stored| stored.seen.min(LATEST));

@@ -166,7 +166,7 @@ impl External {
     /// Verifies a node certificate in the same way as its peers will.
     fn check(&self, der: &CertificateDer<'_>, told: &Certificate) -> Result<()> {
         if told.not_after.saturating_sub(told.not_before) < LIFE_MIN {
-            return Err(failure("its profile's \"expiry\" has to be 2h at least"));
+            return Err(failure("its profile's \"expiry\" must be at least 2h"));
         }
         let now = self.clock.now().max(told.signed_at());
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
@@ -184,8 +184,8 @@ impl External {
         let verified = verified.and_then(|_| clients.verify_client_cert(der, &[], now));
         verified.map(drop).map_err(|e| {
             failure(format_args!(
-                "nodes would refuse what it signs ({e}): it has to sign with the swarm's root \
-                 itself, for \"server auth\" and \"client auth\""
+                "nodes would reject its certificates ({e}): it must sign directly with \
+                 the swarm's root CA, for \"server auth\" and \"client auth\""
             ))
         })
     }

@@ -92,7 +92,7 @@ impl NodeKey {
     pub(crate) fn request(&self) -> Result<Vec<u8>> {
         let params = CertificateParams::default();
         let request = params.serialize_request(&self.0);
-        let request = request.map_err(|e| failure("make a signing request", &e))?;
+        let request = request.map_err(|e| failure("create a signing request", &e))?;
         Ok(request.der().to_vec())
     }
 

@@ -289,7 +289,7 @@ impl Identity {
         }
         if certificate.cluster != member.cluster {
             return Err(Error::internal(format!(
-                "the certificate is of cluster {}, not of {}",
+                "the certificate belongs to cluster {}, not {}",
                 certificate.cluster, member.cluster
             )));
         }

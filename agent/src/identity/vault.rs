@@ -36,8 +36,8 @@ use std::sync::Arc;
 /// The name of the secrets file in `DATA/node`.
 const SEAL: &str = "seal";
 /// The remedy that is reported if the `seal` file is corrupt.
-const SEAL_LOST: &str = "the key to this manager's log; move it and consensus/log away if there \
-                         are other managers, who tell this one again what was in it";
+const SEAL_LOST: &str = "the encryption key of this manager's log; if there are other managers, move it and \
+ consensus/log away and they will replicate the log to this node again";
 const KEY: &str = "key";
 /// The AEAD associated data, which binds the ciphertext to this purpose.
 const PURPOSE: &[u8] = b"skep seal 1";
@@ -314,7 +314,7 @@ pub(crate) fn wrong_key() -> Error {
 }
 
 fn failure(error: &dyn std::fmt::Display) -> Error {
-    Error::internal(format!("sealed keys of this node: {error}"))
+    Error::internal(format!("encrypted keys of this node: {error}"))
 }
 
 /// Overwrites a file with zeros and removes it. The storage device may still retain old data.

@@ -171,7 +171,7 @@ pub(super) fn make_room() {
     ] {
         // Only the initial network namespace may set these.
         if let Err(e) = sysctl::raise(&format!("net/netfilter/{path}"), least) {
-            log::debug!("network: {path} stays as it is: {e}");
+            log::debug!("network: cannot raise {path}: {e}");
         }
     }
 }

@@ -48,7 +48,7 @@ impl Beyond {
     /// installed later is detected at the next start.
     pub(super) fn open(links: &mut Links, is_avoided: bool) -> Result<Self> {
         let no_vxlan = match is_avoided {
-            true => Some("so --no-vxlan says"),
+            true => Some("--no-vxlan is set"),
             false if links.has_kind(InfoKind::Vxlan)? => None,
             false => Some("the kernel has no VXLAN (module vxlan)"),
         };

@@ -25,7 +25,8 @@ impl Core {
         }
         if let Err(e) = sysctl::set(path, "1") {
             let trouble = format!(
-                "WARNING: /proc/sys/{path} cannot be set ({e}): containers reach nothing outside this node; set it to 1"
+                "WARNING: /proc/sys/{path} cannot be set ({e}): containers cannot reach \
+                 anything outside this node; set it to 1"
             );
             if self.troubles.insert(trouble.clone()) {
                 log::warn!("network: {trouble}");

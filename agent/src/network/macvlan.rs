@@ -180,7 +180,9 @@ impl Links {
         let (message, lacks) = match parent.making()? {
             Making::Alone => (
                 LinkDummy::new(link).up().build(),
-                "a network without \"-o parent=LINK\" needs dummy interfaces, which this node's kernel has not (module dummy): name a link, or use driver bridge with --internal".to_owned(),
+                "a network without \"-o parent=LINK\" needs dummy interfaces, which this \
+                 node's kernel does not support (module dummy): specify a link, or use \
+                 driver bridge with --internal".to_owned(),
             ),
             Making::Vlan { on, id } => {
                 let index = self.index(&on).map_err(|_| {
@@ -188,7 +190,8 @@ impl Links {
                 })?;
                 (
                     LinkVlan::new(link, index, id).up().build(),
-                    format!("{link} is a VLAN of {on}, and this node's kernel has none (module 8021q): make that link another way, or use {on}"),
+                    format!("{link} is a VLAN of {on}, but this node's kernel has no VLAN support \
+                     (module 8021q): create that link another way, or use {on}"),
                 )
             }
         };

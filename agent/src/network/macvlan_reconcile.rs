@@ -45,7 +45,7 @@ impl Lans {
         let failed = self.failed.iter();
         failed.map(|(of, error)| {
             let short = of.get(..12).unwrap_or(of);
-            format!("WARNING: {short} is on no link of this node: {error}")
+            format!("WARNING: {short} is not attached to a parent interface on this node: {error}")
         })
     }
 }
@@ -84,7 +84,7 @@ impl Core {
                 name: link.name.clone(),
             })
             .collect();
-        super::core::warn("links that were made", self.links.apply(&strangers));
+        super::core::warn("failed to remove unused macvlan parent links", self.links.apply(&strangers));
         let mut failed = BTreeMap::new();
         for parent in &parents {
             if found.link(&parent.link).is_none()
@@ -189,7 +189,7 @@ impl Core {
         let endpoint = &wanted.endpoint;
         let name = sandbox_setup::next_interface(netns, endpoint)?;
         let mac = parse_mac(&endpoint.mac_address)
-            .ok_or_else(|| Error::internal("network: an endpoint without a MAC address"))?;
+            .ok_or_else(|| Error::internal("network: the endpoint has no MAC address"))?;
         self.links.add_macvlan(&wanted.parent, &name, mac, netns)?;
         inside.send(&[set_alias(&name, alias)])?;
         sandbox_setup::configure(netns, &name, endpoint, &[])

@@ -69,7 +69,7 @@ impl Folder {
         })?;
         if let Err(e) = made {
             let _ = fs::remove_file(&path);
-            return Err(failed("make the network namespace", &path, &e.into()));
+            return Err(failed("create the network namespace", &path, &e.into()));
         }
         Ok(path)
     }
@@ -123,7 +123,7 @@ fn on_own_thread<T: Send>(act: impl FnOnce() -> T + Send) -> Result<T> {
             .name("netns".into())
             .stack_size(THREAD_STACK_BYTES)
             .spawn_scoped(scope, act)
-            .map_err(|e| Error::internal(format!("network: no thread for a namespace: {e}")))?
+            .map_err(|e| Error::internal(format!("network: cannot start a thread for a namespace: {e}")))?
             .join()
             .map_err(|_| Error::internal("network: a namespace's thread panicked"))
     })

@@ -98,7 +98,7 @@ impl Ports {
         let Some(range) = range else {
             return self.take_ephemeral(owner, protocol, hosts);
         };
-        let mut last = Refusal::Other("no port is wished".into());
+        let mut last = Refusal::Other("no port was requested".into());
         for port in range {
             match self.take_exactly(owner, protocol, hosts, port) {
                 Ok(()) => return Ok(port),
@@ -187,7 +187,8 @@ impl Ports {
         let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2;
         if self.count as u64 == most {
             log::warn!(
-                "network: published ports use {most} file descriptors; further ones do not answer over IPv6: raise LimitNOFILE"
+                "network: published ports use {most} file descriptors; further ports are \
+                 not reachable over IPv6: raise LimitNOFILE"
             );
         }
         (self.count as u64) < most
@@ -305,7 +306,7 @@ impl Refusal {
         };
         holder.map_or_else(
             || self.to_string(),
-            |holder| format!("the process {holder} has this port: {self}"),
+            |holder| format!("the port is in use by process {holder}: {self}"),
         )
     }
 }
@@ -348,7 +349,8 @@ fn bound(
     };
     if protocol == Protocol::Sctp && !Path::new(TRACKS_SCTP).exists() {
         return Err(Refusal::Other(
-            "this node's kernel leads no SCTP anywhere: it needs CONFIG_NF_CT_PROTO_SCTP".into(),
+            "cannot publish an SCTP port: this node's kernel has no SCTP connection \
+             tracking (CONFIG_NF_CT_PROTO_SCTP)".into(),
         ));
     }
     let family = match host {

@@ -212,7 +212,7 @@ impl Core {
             bridge: wired.shape.bridge.clone(),
             inside: name.clone(),
             mac: parse_mac(&endpoint.mac_address)
-                .ok_or_else(|| Error::internal("network: an endpoint without a MAC address"))?,
+                .ok_or_else(|| Error::internal("network: the endpoint has no MAC address"))?,
             mtu: wired.shape.mtu,
             is_isolated: !wired.shape.between_containers,
         };
@@ -431,7 +431,7 @@ impl Core {
         }
         if let Err(e) = self.apply_firewall() {
             // Continue anyway: containers without a network can still run.
-            let trouble = format!("WARNING: published ports and ways out do not work: {e}");
+            let trouble = format!("WARNING: published ports and outbound connections do not work: {e}");
             log::error!("network: {trouble}");
             self.troubles.insert(trouble);
         }
@@ -453,7 +453,8 @@ impl Core {
                 };
                 let range = Some(number..=number);
                 if let Err(refusal) = self.ports.take(container, protocol, &[host], range) {
-                    log::warn!("network: container {container} keeps its port {number}: {refusal}");
+                    log::warn!("network: cannot reserve port {number} again for container \
+                     {container}, which keeps it: {refusal}");
                 }
             }
         }

@@ -160,7 +160,7 @@ impl Core {
                 Ok(true) => self.balance.forgetting.add(tables.misled(&alive, &nobody)),
                 Err(e) => {
                     let container = &attached.wish.container;
-                    log::warn!("network: virtual addresses of container {container}: {e}");
+                    log::warn!("network: failed to update the VIPs of container {container}: {e}");
                     first = first.and(Err(e));
                 }
             }
@@ -181,7 +181,8 @@ impl Core {
             if let Some(tables) = &mut attached.tables
                 && let Err(e) = tables.put_right()
             {
-                log::warn!("network: tables of container {container}: {e}");
+                log::warn!("network: failed to repair the nftables tables of container {container}: \
+                 {e}");
             }
         }
     }

@@ -97,7 +97,7 @@ impl Leaving {
                 && thread.join().is_err()
             {
                 log::error!(
-                    "network: clearing container {} away panicked",
+                    "network: teardown of container {} panicked",
                     one.container
                 );
             }
@@ -158,7 +158,7 @@ fn see_off(
         ("interfaces", beside),
     ] {
         if let Err(e) = done {
-            log::warn!("network: container {container} leaves {what} behind: {e}");
+            log::warn!("network: failed to remove the {what} of container {container}: {e}");
         }
     }
     if let Some(folder) = folder {

@@ -143,7 +143,7 @@ async fn accept(listener: &Async<TcpListener>, targets: &Arc<Targets>, end: &Rec
         crate::threads::spawn(async move {
             let carried = async {
                 if let Err(e) = carry(&client, &targets).await {
-                    log::debug!("network: a connection through this node ended: {e}");
+                    log::debug!("network: a connection through the userland proxy ended: {e}");
                 }
             };
             or(carried, ended(end)).await;

@@ -98,7 +98,7 @@ impl Ferries {
         if ferry.behind().may_send(from, frame) {
             ferry.give(frame);
         } else {
-            log::debug!("node {from}: a frame on network {vni} that it may not send");
+            log::debug!("node {from}: dropped a frame that it is not allowed to send on network {vni}");
         }
     }
 }
@@ -131,7 +131,7 @@ impl Ferry {
     /// Writes a frame to the TAP device, and so to the bridge.
     fn give(&self, frame: &[u8]) {
         if let Err(e) = self.device.get_ref().write(frame) {
-            log::debug!("network {}: a frame is dropped: {e}", self.vni);
+            log::debug!("network {}: dropped a frame: {e}", self.vni);
         }
     }
 }
@@ -151,7 +151,7 @@ async fn outward(courier: Arc<OnceLock<Box<dyn Courier>>>, ferry: Arc<Ferry>) {
         };
         if let Err(e) = went_on {
             // The device was deleted. The next link scan recreates it.
-            return log::debug!("network {}: its device: {e}", ferry.vni);
+            return log::debug!("network {}: cannot read from its TAP device: {e}", ferry.vni);
         }
     }
 }

@@ -64,7 +64,8 @@ pub(super) fn unshared(inputs: &Inputs) -> impl Iterator<Item = String> {
     shared.filter_map(|bind| {
         let (target, inner) = (bind.target.display(), inputs.below(bind).next()?.display());
         Some(format!(
-            "What is mounted in {target} is not shared with the host, as {inner} is a mount in it."
+            "File systems mounted in {target} are not shared with the host, because it \
+             contains the mount {inner}."
         ))
     })
 }

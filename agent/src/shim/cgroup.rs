@@ -143,7 +143,7 @@ pub(crate) fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
     while is_frozen(cgroup) != frozen {
         if Instant::now() > deadline {
             return Err(Error::internal(format!(
-                "{} does not freeze",
+                "timed out changing the freezer state of {}",
                 folder.display()
             )));
         }
@@ -247,7 +247,7 @@ pub(crate) fn clear(cgroup: &Path) -> bool {
 /// Kills the remaining processes of a cgroup and removes it from all hierarchies.
 pub(crate) fn sweep(cgroup: &Path) -> Result<()> {
     if relative(cgroup).as_os_str().is_empty() {
-        return Err(Error::internal("the root cgroup is nobody's to sweep"));
+        return Err(Error::internal("refusing to kill and remove the root cgroup"));
     }
     let deadline = Instant::now() + SWEEP_TIMEOUT;
     loop {

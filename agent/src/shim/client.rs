@@ -390,7 +390,7 @@ pub(super) fn dial(run_dir: &Path, id: &str) -> rustix::io::Result<OwnedFd> {
 }
 
 fn ended() -> Error {
-    Error::not_found("the container ended meanwhile")
+    Error::not_found("the container exited during the request")
 }
 
 /// Maps `EPIPE` and `ECONNRESET` to a not-found error. An exiting shim stops reading, and the
@@ -416,7 +416,7 @@ async fn receive(connection: &Async<OwnedFd>) -> Result<Answer> {
     }
     let mut packet = vec![0; length.min(REQUEST_BYTES_MAX)];
     net::recv(connection, &mut packet[..], RecvFlags::empty()).map_err(std::io::Error::from)?;
-    postcard::from_bytes(&packet).map_err(|e| Error::internal(format!("a shim's answer: {e}")))
+    postcard::from_bytes(&packet).map_err(|e| Error::internal(format!("invalid response from the shim: {e}")))
 }
 
 /// Starts the shim process, sends it `launch` and reads the result.
@@ -428,7 +428,7 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
     let bytes = postcard::to_allocvec(launch).map_err(|e| fail(std::io::Error::other(e)))?;
     if bytes.len() > LAUNCH_BYTES_MAX {
         return Err(fail(std::io::Error::other(format!(
-            "its description has {} bytes, more than {LAUNCH_BYTES_MAX}",
+            "its launch request has {} bytes, more than {LAUNCH_BYTES_MAX}",
             bytes.len()
         ))));
     }
@@ -484,7 +484,7 @@ fn send_first(to: &UnixStream, bytes: &[u8], passed: &[OwnedFd]) -> std::io::Res
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(PASSED_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !borrowed.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&borrowed)) {
-        return Err(std::io::Error::other("too many clients wait for the start"));
+        return Err(std::io::Error::other("too many clients are waiting for the container to start"));
     }
     let pieces = [std::io::IoSlice::new(bytes)];
     Ok(net::sendmsg(

@@ -230,7 +230,7 @@ fn create(
         make_late_cwd(&bundle, &mut plan, pid, cwd).map_err(io("the working directory"))?;
     }
     cgroup::limit_pids(&inputs.cgroup_path, &inputs.create.host)
-        .map_err(io("limit of processes"))?;
+        .map_err(io("cannot set the PID limit"))?;
     let mut warnings = plan.warnings;
     warnings.extend(cgroup::limit_disks(&inputs.cgroup_path, &plan.disks));
     if facts.machine.cgroup_v2 {

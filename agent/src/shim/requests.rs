@@ -15,7 +15,8 @@ impl Monitor {
         let request = match packet.split_first() {
             Some((&PROTOCOL, rest)) => postcard::from_bytes(rest).map_err(|e| e.to_string()),
             Some((version, _)) => Err(format!(
-                "this shim speaks version {PROTOCOL} and was asked in version {version}"
+                "this shim uses protocol version {PROTOCOL}, but the request has version \
+                 {version}"
             )),
             None => Err("empty".to_owned()),
         };

@@ -103,7 +103,7 @@ impl Session {
         }
         match self.terminal {
             Some(_) => Ok(()),
-            None => Err(std::io::Error::other("no terminal came")),
+            None => Err(std::io::Error::other("no terminal file descriptor was received")),
         }
     }
 

@@ -109,7 +109,7 @@ impl<D: Device> Log<D> {
         if matches!(older, Older::Keep(1..))
             && let Err(error) = self.device.link(FILE, &numbered(0))
         {
-            log::warn!("the older log is not kept: {error}");
+            log::warn!("failed to keep the previous log: {error}");
         }
         let length = bytes.len() as u64;
         // Preallocate, so that the next write need not extend the file.

@@ -45,7 +45,7 @@ impl Shared {
         drop(lines);
         match count {
             0..limits::LINES_MAX => log::info!("{from}: {what}"),
-            limits::LINES_MAX => log::info!("{from}: {what}; there are more, not told for now"),
+            limits::LINES_MAX => log::info!("{from}: {what}; further messages are suppressed for now"),
             _ => {}
         }
     }
@@ -72,7 +72,7 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, place: Place) {
     };
     let crowded_out = async {
         place.lost().await;
-        Err("others need its place".into())
+        Err("evicted to make room for other handshakes".into())
     };
     let connection = match or(or(made, late), crowded_out).await {
         Ok(connection) => connection,

@@ -48,7 +48,7 @@ async fn run(shared: Arc<Shared>, slot: Arc<Slot>) {
             Err(error) => {
                 let mut state = slot.state();
                 if state.dial.failures == 0 {
-                    log::info!("node {} at {address} is not reached: {error}", slot.node);
+                    log::info!("cannot connect to node {} at {address}: {error}", slot.node);
                 }
                 state.dial.failed(spread());
                 shared.search(state.dial.failures);
@@ -93,7 +93,7 @@ async fn again(shared: Arc<Shared>, slot: Arc<Slot>) {
             // It may still lose the tie-break for simultaneous dials.
             Ok(link) => shared.take(link).await,
             // The old connection still works.
-            Err(error) => log::info!("node {}: not connected anew: {error}", slot.node),
+            Err(error) => log::info!("node {}: failed to reconnect: {error}", slot.node),
         }
     }
 }
@@ -104,7 +104,7 @@ async fn connect(shared: &Arc<Shared>, slot: &Slot, address: SocketAddr) -> Resu
     let config = standing.client.clone();
     let connection = handshake(shared, config, address, slot.node.as_str()).await?;
     let shown = tls::peer(&connection);
-    let shown = shown.ok_or_else(|| Error::internal("a peer without a certificate"))?;
+    let shown = shown.ok_or_else(|| Error::internal("the peer did not present a certificate"))?;
     link(connection, &shown, standing.leaf.clone(), true)
 }
 

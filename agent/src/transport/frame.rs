@@ -88,13 +88,13 @@ impl fmt::Display for Fault {
 /// Describes a stream error code received from a peer.
 pub(super) fn meaning(code: VarInt) -> String {
     match code.into_inner() {
-        0 => "the other end is not interested any more".into(),
+        0 => "the peer cancelled the stream".into(),
         1 => format!("the other end does not know this kind of stream of version {VERSION}"),
         code if code >= VERSION_CODES => format!(
             "the other end speaks version {}, this program {VERSION}",
             code - VERSION_CODES
         ),
-        code => format!("the other end gave up with code {code}"),
+        code => format!("the peer aborted the stream with code {code}"),
     }
 }
 

@@ -67,7 +67,7 @@ impl Sockets {
             }
         }
         Err(Error::internal(format!(
-            "network: no socket for the resolver at {RESOLVER}: {last}"
+            "network: cannot bind the resolver's sockets at {RESOLVER}: {last}"
         )))
     }
 
