@@ -43,7 +43,7 @@ pub struct Frame<'a> {
 
 /// The error for a datagram that is not a valid frame or fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a datagram that holds no frame")]
+#[error("datagram does not contain a valid frame")]
 pub struct Malformed;
 
 /// Encodes a frame as datagrams of at most `room` bytes, usually one. `number` distinguishes it

@@ -88,7 +88,7 @@ pub struct Corrupt {
 
 /// A log is intact but encrypted with another key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the {log} was sealed with another key than this node's")]
+#[error("the {log} was encrypted with another key than this node's")]
 pub struct WrongKey {
     pub log: Log,
 }
@@ -207,7 +207,7 @@ impl Journal {
 
     /// Returns the write that appends `payload`.
     pub fn append(&mut self, payload: &[u8]) -> Write {
-        assert!(self.offset > 0, "a log begins with a replacement");
+        assert!(self.offset > 0, "a log must be initialized with a replacement before appending");
         let bytes = frame(self.seq, payload);
         let offset = self.offset;
         self.seq = self.seq.wrapping_add(1);

@@ -30,7 +30,9 @@ pub(crate) fn upgrade(version: u16) -> String {
 /// resent the state.
 pub(crate) fn damaged(damage: &impl fmt::Display) -> String {
     format!(
-        "the {damage}: this node gets the state again from the other managers; if there are none, restore a backup, or keep the log up to that byte (see \"Back up\" in skep's docs/operations.md)"
+        "the {damage}: this node will fetch the state again from the other managers; if \
+         there are none, restore a backup, or truncate the log at that byte (see \"Back \
+         up\" in skep's docs/operations.md)"
     )
 }
 

@@ -261,7 +261,7 @@ impl Context for Told<'_> {
         if *missing.of == self.labels {
             return Ok(Value::Null);
         }
-        Err(format!("no field {path:?} (there are {FIELDS})"))
+        Err(format!("no field {path:?} (available fields: {FIELDS})"))
     }
 
     fn call(&self, name: &str, arguments: &[Value]) -> Option<Result<Value, String>> {

@@ -113,7 +113,7 @@ impl Ways {
         for (node, way) in ways {
             for open in &lock(&way.state).open {
                 if is_cut(&node, &open.shown) {
-                    close(&open.connection, CloseCode::Done, "no frames any more");
+                    close(&open.connection, CloseCode::Done, "frames are no longer allowed");
                 }
             }
         }
@@ -169,7 +169,7 @@ impl Way {
                 Ok(()) => {}
                 Err(SendDatagramError::ConnectionLost(_)) => return false,
                 // The path MTU has just shrunk. The container will retransmit.
-                Err(e) => log::debug!("a frame on network {vni} is dropped: {e}"),
+                Err(e) => log::debug!("dropped a frame on network {vni}: {e}"),
             }
         }
         true
@@ -186,7 +186,7 @@ async fn seek(shared: Arc<Shared>, way: Arc<Way>, to: Contact) {
     let mut state = lock(&way.state);
     state.is_sought = false;
     if let Err(error) = made {
-        log::info!("node {}: no connection for frames: {error}", to.node);
+        log::info!("node {}: failed to open a frame connection: {error}", to.node);
         state.waiting.clear();
         state.not_before = Instant::now() + limits::BACKOFF_MIN;
     }
@@ -222,7 +222,7 @@ pub(super) async fn asked(shared: &Arc<Shared>, link: &Link) {
         return;
     };
     if let Err(error) = dial_one(shared, &slot, [address; 2]).await {
-        log::info!("node {}: no connection for frames: {error}", link.node);
+        log::info!("node {}: failed to open a frame connection: {error}", link.node);
     }
 }
 
@@ -264,7 +264,7 @@ pub(super) fn take(shared: &Arc<Shared>, connection: Connection) {
         let oldest = state.open.remove(0);
         close(&oldest.connection, CloseCode::Replaced, "replaced");
     }
-    log::debug!("node {node}: a connection for frames with {from}");
+    log::debug!("node {node}: established a connection for frames with {from}");
     for (vni, frame) in std::mem::take(&mut state.waiting) {
         way.send(&connection, vni, &frame);
     }
@@ -292,7 +292,7 @@ async fn land(shared: Arc<Shared>, way: Arc<Way>, node: NodeId, connection: Conn
     }
     let path = connection.stats().path;
     let (sent, lost) = (path.sent_packets, path.lost_packets);
-    log::debug!("node {node}: frames ended: {lost} of {sent} packets lost, {path:?}");
+    log::debug!("node {node}: frame connection closed: {lost} of {sent} packets lost, {path:?}");
     let id = connection.stable_id();
     let mut state = lock(&way.state);
     state.open.retain(|open| open.connection.stable_id() != id);

@@ -130,7 +130,7 @@ async fn converse(connection: &Connection, ask: &JoinAsk) -> Result<JoinAnswer, 
 pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
     let from = socket::remote(connection);
     let Some(place) = shared.strangers.take(from.ip()) else {
-        return close(connection, CloseCode::Busy, "too many nodes join at once");
+        return close(connection, CloseCode::Busy, "too many nodes are joining at once");
     };
     let heard = soon(limits::JOIN + limits::FRAME_STALL, async {
         let streams = soon(limits::FRAME_STALL, async {
@@ -154,7 +154,7 @@ pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
     });
     let crowded_out = async {
         place.lost().await;
-        Err(Fault::Gone("others need its place".into()))
+        Err(Fault::Gone("evicted to admit other joining nodes".into()))
     };
     if let Err(fault) = or(heard, crowded_out).await {
         shared.tell_of(from, &format!("join: {fault}"));
@@ -185,7 +185,7 @@ pub(super) async fn serve(
     // stalls could keep all others from getting certificates.
     let judging = Judging::begin(shared);
     let answer = match shared.joins.load(Ordering::Relaxed) > limits::JOINS_MAX {
-        true => passing("too many nodes join at once"),
+        true => passing("too many nodes are joining at once"),
         false => judge(shared, from, ask).await,
     };
     drop(judging);
@@ -217,11 +217,11 @@ async fn judge(shared: &Shared, from: SocketAddr, ask: JoinAsk) -> JoinAnswer {
     shared.tell(Event::Join { from, ask, reply }).await;
     let late = async {
         Timer::after(limits::JOIN).await;
-        passing("the managers did not answer in time")
+        passing("the managers did not respond in time")
     };
     let answered = async {
         let answer = answer.recv().await;
-        answer.unwrap_or_else(|_| passing("this manager cannot answer now"))
+        answer.unwrap_or_else(|_| passing("this manager cannot handle the join request now"))
     };
     or(answered, late).await
 }

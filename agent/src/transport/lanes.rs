@@ -210,7 +210,7 @@ async fn read_messages(shared: &Shared, link: &Link, lane: Lane, mut stream: Rec
         match read_message(link, lane, &mut stream).await {
             Ok(None) => return,
             Ok(Some(message)) if !lane.carries(&message) => {
-                return link.accuse(&format!("a message of another lane on {lane:?}"));
+                return link.accuse(&format!("received a message for another lane on {lane:?}"));
             }
             Ok(Some(message)) if !message.may_send(link.role) => {
                 let role = link.role;
@@ -222,7 +222,7 @@ async fn read_messages(shared: &Shared, link: &Link, lane: Lane, mut stream: Rec
             }
             // Skip message kinds from newer versions.
             Err(fault @ Fault::Message(_)) => {
-                log::debug!("node {}: passed over {fault}", link.node);
+                log::debug!("node {}: skipped {fault}", link.node);
             }
             Err(fault) => return refuse(link, None, &mut stream, fault),
         }

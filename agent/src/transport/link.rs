@@ -303,7 +303,7 @@ async fn accept_one_way(shared: &Arc<Shared>, link: &Arc<Link>) {
             match frame::read_hello(&mut stream).await {
                 Ok(kind) if !kind.may_open(Some(link.role)) => link.forbid(kind),
                 Ok(Kind::Messages(lane)) => lanes::listen(&shared, &link, lane, stream),
-                Ok(kind) => link.accuse(&format!("{kind:?} is a stream both ways")),
+                Ok(kind) => link.accuse(&format!("{kind:?} requires a bidirectional stream")),
                 Err(fault) => refuse(&link, None, &mut stream, fault),
             }
         })
@@ -360,7 +360,7 @@ async fn serve(
             }
         }
         Ok(Kind::Frames) => frames::asked(shared, &link).await,
-        Ok(kind) => link.accuse(&format!("{kind:?} is a stream one way")),
+        Ok(kind) => link.accuse(&format!("{kind:?} requires a unidirectional stream")),
         Err(fault) => refuse(&link, Some(&mut send), &mut receive, fault),
     }
 }

@@ -62,7 +62,7 @@ pub(super) async fn run(shared: Weak<Shared>, lost: Receiver<()>, interfaces: fn
             },
             Err(error) => error,
         };
-        log::debug!("the local link cannot be asked for members: {error}");
+        log::debug!("mDNS discovery of cluster members failed: {error}");
         Timer::after(RETRY).await;
         if lost.is_closed() {
             return;
@@ -100,7 +100,7 @@ async fn speak(
             Next::Ended => return None,
             Next::Failed(error) => return Some(error),
             Next::Lost if is_due(&mut asked, ASK_EVERY) => {
-                log::debug!("asking the local link for members");
+                log::debug!("sending an mDNS query for cluster members");
                 let question = question(&cluster, id);
                 send(socket, &interfaces(), |_| question.clone()).await;
             }

@@ -258,17 +258,17 @@ impl Transport {
             return;
         };
         let Some(frame) = frame::encode(message) else {
-            log::error!("node {}: a message larger than any frame", to.node);
+            log::error!("node {}: dropped a message larger than the maximum frame size", to.node);
             return;
         };
         let lane = message.lane();
         match slot.push(lane, frame, message.since()) {
             Pushed::Queued => {}
-            Pushed::Dropped => log::debug!("node {}: {lane:?} is full, message dropped", to.node),
+            Pushed::Dropped => log::debug!("node {}: {lane:?} send queue is full, message dropped", to.node),
             Pushed::Overflowed => {
-                log::warn!("node {}: {lane:?} is full; connection closed", to.node);
+                log::warn!("node {}: {lane:?} send queue is full; connection closed", to.node);
                 if let Some(link) = slot.link() {
-                    close(&link.connection, CloseCode::Overflow, "too much waits");
+                    close(&link.connection, CloseCode::Overflow, "send queue overflow");
                 }
             }
         }
@@ -392,7 +392,7 @@ impl Shared {
         let mut members = self.members();
         if to.node == self.node || members.standing.is_none() || members.removed.contains(&to.node)
         {
-            log::debug!("nothing is sent to node {}", to.node);
+            log::debug!("not sending to node {}", to.node);
             return None;
         }
         let slot = members.slots.entry(to.node.clone());
@@ -462,7 +462,7 @@ impl Shared {
                 self.hear(Heard::Connected(peer)).await;
             }
             Settled::Instead { anew: true } => {
-                log::info!("node {} connected anew from {}", peer.node, peer.addr);
+                log::info!("node {} reconnected from {}", peer.node, peer.addr);
                 self.hear(Heard::Connected(peer)).await;
             }
             Settled::Instead { anew: false } | Settled::Loses => {}

@@ -43,7 +43,7 @@ const RESET_SECRET: &[u8] = b"skep stateless reset 1";
 pub(super) fn endpoint(listen: SocketAddr, key: &NodeKey) -> Result<Endpoint> {
     let socket = bind(listen).map_err(|e| {
         Error::internal(format!(
-            "cannot listen on UDP {listen}: {e}; name another --listen address"
+            "cannot listen on UDP {listen}: {e}; specify another --listen address"
         ))
     })?;
     let secret = hmac::Key::new(hmac::HMAC_SHA256, &key.sign(RESET_SECRET)?);
@@ -113,7 +113,7 @@ fn bind(addr: SocketAddr) -> io::Result<Small> {
     offload_off(&incoming)?;
     for buffer in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
         if let Err(e) = set(&incoming, libc::SOL_SOCKET, buffer, limits::SOCKET) {
-            log::debug!("a small socket buffer: {e}");
+            log::debug!("failed to increase the socket buffer size: {e}");
         }
     }
     Ok(Small {

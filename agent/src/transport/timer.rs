@@ -26,7 +26,7 @@ impl Runtime for TimerRuntime {
         match Timer::at(at) {
             Ok(timer) => Box::pin(timer),
             Err(e) => {
-                log::debug!("no timer of the kernel's: {e}");
+                log::debug!("failed to create the kernel's timerfd: {e}");
                 SmolRuntime.new_timer(at)
             }
         }
@@ -79,7 +79,7 @@ impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         self.at = at;
         if let Err(e) = self.arm() {
-            log::error!("a timer of the kernel's cannot be set: {e}");
+            log::error!("failed to arm a timer with the kernel's timerfd: {e}");
         }
     }
 

@@ -249,7 +249,7 @@ impl Judge {
             Certificate::parse(leaf).map_err(|e| rustls::Error::General(e.message))?;
         if certificate.cluster != self.cluster {
             return Err(refused(format!(
-                "node {} is of cluster {}, not of {}",
+                "node {} belongs to cluster {}, not {}",
                 certificate.node, certificate.cluster, self.cluster
             )));
         }
@@ -329,7 +329,7 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, rustls::Error> {
         bounded(issuers)?;
         let Some(issuer) = issuers.first() else {
-            return Err(refused("a certificate without that of its CA".into()));
+            return Err(refused("received a certificate without its CA certificate".into()));
         };
         let is_pinned = self.digests.contains(&identity::digest(issuer));
         let judge = self.judge.as_ref().filter(|_| !is_pinned);
@@ -340,7 +340,7 @@ impl ServerCertVerifier for Pinned {
         let certificate =
             Certificate::parse(leaf).map_err(|e| rustls::Error::General(e.message))?;
         if certificate.role != NodeRole::Manager {
-            return Err(refused(format!("node {} is no manager", certificate.node)));
+            return Err(refused(format!("node {} is not a manager", certificate.node)));
         }
         let name = ServerName::try_from(certificate.node.as_str());
         let name = name.map_err(|e| refused(e.to_string()))?;
@@ -394,7 +394,7 @@ fn bounded(issuers: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
     match issuers.len() {
         0..=ISSUERS_MAX => Ok(()),
         many => Err(refused(format!(
-            "a chain of {many} issuers, where {ISSUERS_MAX} are allowed"
+            "certificate chain has {many} issuers, at most {ISSUERS_MAX} are allowed"
         ))),
     }
 }
@@ -526,7 +526,7 @@ fn has_aes() -> bool {
 
 fn refused(why: String) -> rustls::Error {
     // Debug level only: the handshake's caller reports the failure.
-    log::debug!("refused a certificate: {why}");
+    log::debug!("rejected a certificate: {why}");
     rustls::Error::General(why)
 }
 
@@ -535,7 +535,7 @@ fn failure(error: rustls::Error) -> Error {
 }
 
 fn untrusting(error: rustls::server::VerifierBuilderError) -> Error {
-    Error::internal(format!("no cluster CA to believe: {error}"))
+    Error::internal(format!("no trusted cluster CA: {error}"))
 }
 
 #[cfg(test)]

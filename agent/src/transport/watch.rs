@@ -52,7 +52,7 @@ fn look(link: &Link) {
     let packet = path_mtu::packet(path.current_mtu, link.remote().ip());
     lock(&link.width).look(packet, path.lost_plpmtud_probes, path.lost_packets);
     if since.is_some_and(|since| since.elapsed() >= limits::SILENCE) {
-        log::info!("node {} is silent", link.node);
+        log::info!("node {} is not responding", link.node);
         close(&link.connection, CloseCode::Silent, "no answer");
     }
 }

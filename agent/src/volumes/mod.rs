@@ -85,7 +85,7 @@ impl Volumes {
                 continue;
             }
             let volume = disk::read_record::<Volume>(&folder.join(RECORD)).unwrap_or_else(|e| {
-                log::warn!("volume {name}: its labels are lost: {e}");
+                log::warn!("volume {name}: failed to read its metadata, labels are lost: {e}");
                 None
             });
             let volume = Volume {

@@ -120,7 +120,7 @@ impl<'a> Parser<'a> {
         }
         self.bytes += value.len();
         if self.bytes > VALUES_BYTES_MAX {
-            let what = format!("the values have more than {VALUES_BYTES_MAX} bytes together");
+            let what = format!("the values total more than {VALUES_BYTES_MAX} bytes");
             return Err(problem(what));
         }
         self.file.variables.insert(name.to_owned(), value);

@@ -56,7 +56,7 @@ impl Part for Ports {
             let read = match &item.value {
                 Value::Map(_) => Port::read(item, dropped).and_then(|port| {
                     match port.target.max(port.published) > u16::MAX.into() {
-                        true => Err(item.wrong("has a port beyond 65535")),
+                        true => Err(item.wrong("has a port greater than 65535")),
                         false => Ok(vec![port]),
                     }
                 }),
@@ -97,7 +97,7 @@ fn short(text: &str) -> Result<Vec<Port>, String> {
         None => (text, "tcp".to_owned()),
     };
     if !["tcp", "udp", "sctp"].contains(&protocol.as_str()) {
-        return Err(format!("invalid proto: {protocol}: it is tcp, udp or sctp"));
+        return Err(format!("invalid proto: {protocol}: must be tcp, udp or sctp"));
     }
     let (rest, target) = rest.rsplit_once(':').unwrap_or(("", rest));
     let (address, published) = rest.rsplit_once(':').unwrap_or(("", rest));

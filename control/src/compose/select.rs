@@ -244,7 +244,7 @@ impl Base {
                 }
             }
         }
-        let service = service.ok_or_else(|| node.wrong("names no service"))?;
+        let service = service.ok_or_else(|| node.wrong("does not specify a service"))?;
         Ok(Self { service, file })
     }
 }

@@ -428,7 +428,7 @@ impl Part for Ulimit {
             let entry = entries.iter().find(|entry| entry.key == word);
             let missing = || {
                 node.wrong(format!(
-                    "{word} is required, beside a mapping's other limit"
+                    "{word} is required: a mapping must set both limits"
                 ))
             };
             let node = &entry.ok_or_else(missing)?.node;

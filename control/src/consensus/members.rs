@@ -15,7 +15,7 @@ impl Consensus {
     /// invalid.
     pub fn add_learner(&mut self, raft_id: u64) -> Result<u64, String> {
         if raft_id == 0 || self.has(raft_id) {
-            return Err(format!("member {raft_id} takes part already"));
+            return Err(format!("member {raft_id} is already in the Raft configuration"));
         }
         self.change(ConfChangeType::AddLearnerNode, raft_id)
     }
@@ -26,7 +26,7 @@ impl Consensus {
     /// See [`Consensus::add_learner`].
     pub fn promote(&mut self, raft_id: u64) -> Result<u64, String> {
         if !self.learners().contains(&raft_id) {
-            return Err(format!("member {raft_id} is no learner"));
+            return Err(format!("member {raft_id} is not a learner"));
         }
         self.change(ConfChangeType::AddNode, raft_id)
     }
@@ -38,7 +38,7 @@ impl Consensus {
     /// leadership first.
     pub fn remove(&mut self, raft_id: u64) -> Result<u64, String> {
         if raft_id == self.raft_id() {
-            return Err("this member leads: hand over the lead first".into());
+            return Err("this member is the leader: transfer leadership first".into());
         }
         if !self.has(raft_id) {
             return Err(format!("member {raft_id} does not take part"));
@@ -53,10 +53,10 @@ impl Consensus {
 
     fn change(&mut self, kind: ConfChangeType, raft_id: u64) -> Result<u64, String> {
         if !self.is_leader() || !self.raw.raft.commit_to_current_term() {
-            return Err("this node does not lead".into());
+            return Err("this node is not the leader".into());
         }
         if self.raw.raft.has_pending_conf() || self.wanted > self.stored {
-            return Err("another change of who takes part is under way: try again".into());
+            return Err("another Raft membership change is in progress: try again".into());
         }
         let mut change = ConfChange::default();
         change.set_change_type(kind);
@@ -81,7 +81,7 @@ impl Consensus {
         };
         let known = |of: &ConfChange| ConfChangeType::from_i32(of.change_type).is_some();
         let Some(change) = change.filter(known) else {
-            log::error!("entry {} changes members in an unknown way", entry.index);
+            log::error!("entry {} contains an unknown membership change", entry.index);
             return false;
         };
         match self.raw.apply_conf_change(&change) {
@@ -99,7 +99,7 @@ impl Consensus {
             }
             Err(e) => {
                 // Every member fails in the same way, so they stay consistent.
-                log::error!("entry {} changes members, but: {e}", entry.index);
+                log::error!("failed to apply the membership change in entry {}: {e}", entry.index);
                 false
             }
         }
@@ -143,7 +143,7 @@ impl Consensus {
     /// Fails if this node is not the leader or `raft_id` is not another voter.
     pub fn transfer_to(&mut self, raft_id: u64) -> Result<(), String> {
         if !self.is_leader() {
-            return Err("this node does not lead".into());
+            return Err("this node is not the leader".into());
         }
         if raft_id == self.raft_id() || !self.voters().contains(&raft_id) {
             return Err(format!("member {raft_id} is no other voter"));

@@ -68,7 +68,7 @@ pub(super) fn check(
     term_of: impl Fn(u64) -> Option<u64>,
 ) -> Verdict {
     let Some(kind) = MessageType::from_i32(message.msg_type) else {
-        return refuse(message, "its kind is unknown (a newer version's?)");
+        return refuse(message, "unknown message type (possibly from a newer version)");
     };
     if message.from != from || message.to != facts.me || from == facts.me {
         return refuse(message, "it is not between these two members");
@@ -148,10 +148,10 @@ fn append(message: &Message, facts: &Facts, term_of: impl Fn(u64) -> Option<u64>
     for entry in &message.entries {
         let follows = entry.index == last.1 + 1 && entry.term >= last.0.max(1);
         if !follows || entry.term > message.term {
-            return refuse(message, "its entries do not follow each other");
+            return refuse(message, "its entries are not consecutive");
         }
         if EntryType::from_i32(entry.entry_type).is_none() {
-            return refuse(message, "an entry's kind is unknown (a newer version's?)");
+            return refuse(message, "unknown entry type (possibly from a newer version)");
         }
         last = (entry.term, entry.index);
     }
@@ -179,7 +179,7 @@ fn snapshot(message: &Message) -> Verdict {
         return refuse(message, "it says not what it is of");
     };
     let Some(members) = &metadata.conf_state else {
-        return refuse(message, "it says not who takes part");
+        return refuse(message, "the snapshot has no membership configuration");
     };
     if metadata.index == 0 || metadata.index > TERM_MAX {
         return refuse(message, "its index makes no sense");
@@ -198,13 +198,13 @@ fn snapshot(message: &Message) -> Verdict {
         && !distinct.contains(&0);
     match is_plain && is_sound {
         true => Take,
-        false => refuse(message, "its members make no sense"),
+        false => refuse(message, "the snapshot's membership configuration is invalid"),
     }
 }
 
 fn appended(message: &Message, facts: &Facts) -> Verdict {
     if message.request_snapshot != 0 {
-        return refuse(message, "nobody asks for snapshots");
+        return refuse(message, "snapshot requests are not supported");
     }
     // Outside the leader's current term, a response can only reveal a newer term.
     if facts.role != StateRole::Leader || message.term != facts.term {
@@ -223,7 +223,7 @@ fn appended(message: &Message, facts: &Facts) -> Verdict {
 
 fn refuse(message: &Message, reason: &str) -> Verdict {
     Refuse(format!(
-        "a message of kind {} from member {} in term {} is refused: {reason}",
+        "a message of type {} from member {} in term {} is refused: {reason}",
         message.msg_type, message.from, message.term
     ))
 }

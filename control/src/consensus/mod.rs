@@ -165,7 +165,7 @@ impl Consensus {
     /// Fails if this node is not the leader or has not committed an entry in its term yet.
     pub fn read(&mut self) -> Result<u64, String> {
         if !self.is_leader() || !self.raw.raft.commit_to_current_term() {
-            return Err("this node does not lead".into());
+            return Err("this node is not the leader".into());
         }
         self.reads += 1;
         self.raw.read_index(self.context(self.reads));

@@ -150,9 +150,9 @@ impl Consensus {
     /// reason.
     pub(super) fn contradict(&mut self, from: u64, index: u64, term: u64) -> String {
         let reason = format!(
-            "member {from} and others agreed on entry {index} in term {term}, and this member \
-             has something else in its place: its disk is from before that, or its cluster lost \
-             more disks than it can bear"
+            "member {from} and others committed entry {index} in term {term}, but this \
+             member has something else at that index: its disk predates the commit, or \
+             the cluster lost more disks than it can tolerate"
         );
         self.stale = Some(reason.clone());
         reason

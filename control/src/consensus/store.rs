@@ -56,7 +56,7 @@ impl Store {
     /// Applies one record during recovery.
     pub(super) fn replay(&mut self, record: Record) -> std::result::Result<(), String> {
         match record {
-            Record::Identity { .. } => return Err("it has two identities".into()),
+            Record::Identity { .. } => return Err("it has two identity records".into()),
             Record::Hard { term, vote, commit } => {
                 self.hard.term = term;
                 self.hard.vote = vote;

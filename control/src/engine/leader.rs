@@ -444,7 +444,8 @@ impl Engine {
         if !wants_whole {
             match report.description {
                 Some(about) if weight(&about) > DESCRIPTION_BYTES_MAX => log::warn!(
-                    "node {id} says more of itself than {DESCRIPTION_BYTES_MAX} bytes: not heard"
+                    "node {id} sent a description larger than {DESCRIPTION_BYTES_MAX} \
+                     bytes: ignored"
                 ),
                 Some(about) => lead.describe(id, &about),
                 None => {}

@@ -211,7 +211,7 @@ impl Engine {
             return;
         };
         if manager.requests.len() >= REQUESTS_MAX {
-            let message = format!("{REQUESTS_MAX} requests are waiting already: try again later");
+            let message = format!("{REQUESTS_MAX} requests are already pending: try again later");
             effects.answers.push(refuse(Refusal::unavailable(message)));
             return;
         }

@@ -118,7 +118,7 @@ impl Engine {
             return;
         }
         if !message.may_send(from.role) {
-            log::warn!("node {} says what only managers may say", from.node);
+            log::warn!("node {} sent a message that only managers may send", from.node);
             return;
         }
         let is_order = matches!(
@@ -127,7 +127,7 @@ impl Engine {
         );
         if is_order && !self.obeys(at.now, &from.node) {
             log::debug!(
-                "node {} acts as the leader and is no manager: ignored",
+                "node {} sent a leader message but is not a manager: ignored",
                 from.node
             );
             return;

@@ -50,7 +50,7 @@ impl Engine {
         }
         let changes = request::new_cluster(&init, &node, raft_id, &self.about, &mut self.random)?;
         let (quorum, records) = Quorum::bootstrap(node.clone(), raft_id, self.random.word())
-            .map_err(|e| Refusal::internal(format!("cannot begin a cluster: {e}")))?;
+            .map_err(|e| Refusal::internal(format!("cannot initialize the cluster: {e}")))?;
         self.consensus_disk.push(records);
         self.become_member(Member {
             cluster: cluster_of(&changes),
@@ -370,7 +370,7 @@ impl Engine {
                 Step::PutOut(raft_id) if raft_id == quorum.raft_id() => {
                     match quorum.transfer() {
                         Some(_) => return true,
-                        None => log::warn!("no other manager can take over the lead"),
+                        None => log::warn!("no other manager can take over leadership"),
                     }
                     continue;
                 }
@@ -382,7 +382,7 @@ impl Engine {
             };
             match done {
                 Ok(_) => return true,
-                Err(e) => log::debug!("who takes part is not changed yet: {e}"),
+                Err(e) => log::debug!("Raft membership change deferred: {e}"),
             }
         }
         if let Some(mut node) = change {

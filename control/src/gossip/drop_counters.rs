@@ -28,10 +28,10 @@ impl Refused {
             let what = match why {
                 Why::Forged => "says what it says in another's name",
                 Why::Unreadable => "says what cannot be read (a newer version's?)",
-                Why::Record => "passes on a record that its owner did not sign",
-                Why::Crowded => "names more nodes than are kept",
+                Why::Record => "forwarded a record not signed by its owner",
+                Why::Crowded => "reported more nodes than can be tracked",
             };
-            log::warn!("gossip: node {from} {what}; dropped, as {count} so far");
+            log::warn!("gossip: node {from} {what}; dropped ({count} so far)");
         }
     }
 

@@ -35,8 +35,8 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             if world.now.0 % SAY_MS < LOOK_MS {
                 let (name, wall, time) = (&service.spec.name, world.wall, world.state.time());
                 log::warn!(
-                    "the timetable of {name} waits: it is {wall} by this manager's clock, and a \
-                     manager said {time} before; set the clocks"
+                    "the timetable of {name} is paused: this manager's clock reads \
+                     {wall}, but a manager previously recorded {time}; correct the clocks"
                 );
             }
             draft.wake(id, world.now.plus(LOOK_MS));

@@ -88,7 +88,7 @@ fn suited(spec: &ServiceSpec) -> Result<(), Refusal> {
     let scale = Autoscale::of(&spec.labels).map_err(Refusal::invalid)?;
     if scale.is_some() && spec.mode.replicated.is_none() {
         return wrong(
-            "only replicated services scale by themselves: leave out the labels skep.autoscale",
+            "only replicated services support autoscaling: remove the skep.autoscale labels",
         );
     }
     let mut networks = spec.task_template.networks.iter();
@@ -335,7 +335,7 @@ fn endpoint(spec: Option<&EndpointSpec>, labels: &Labels) -> Result<(), Refusal>
         }
         if port.target_port == 0 || port.target_port > 65535 || port.published_port > 65535 {
             let message = format!(
-                "invalid port {}:{}: ports are between 1 and 65535",
+                "invalid port {}:{}: ports must be between 1 and 65535",
                 port.published_port, port.target_port
             );
             return Err(Refusal::invalid(message));

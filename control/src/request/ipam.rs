@@ -67,7 +67,7 @@ pub(super) fn decide(
     }
     let configs = &mut spec.ipam.config;
     if configs.len() > SUBNETS_MAX {
-        let message = format!("more than {SUBNETS_MAX} subnets of one network");
+        let message = format!("a network cannot have more than {SUBNETS_MAX} subnets");
         return Err(Refusal::invalid(message));
     }
     let taken = state

@@ -133,11 +133,11 @@ pub(super) fn unreachable(state: &State, service: &Service) -> Option<String> {
         && !service.ports.iter().any(PortConfig::is_ingress);
     let (why, is_dead): (&str, fn(&PortConfig) -> bool) = if is_on("host") {
         (
-            "on the network host, a task answers only at its own port on its own node",
+            "on the host network, a task is reachable only at its own port on its own node",
             |port| port.is_ingress() || port.published_port != port.target_port,
         )
     } else if is_on("none") {
-        ("the network none has no connections", |_| true)
+        ("the none network has no connectivity", |_| true)
     } else if is_cut_off {
         (
             "mode=host needs a network that is neither internal nor macvlan",

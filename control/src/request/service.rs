@@ -103,7 +103,8 @@ pub(super) fn update(
     if keeps_scale {
         let (name, replicas) = (&service.spec.name, service.spec.mode.replicas());
         warnings.push(format!(
-            "service {name} has {replicas} replicas: it scales by itself, as its labels {AUTOSCALE_PREFIX}* say"
+            "service {name} has {replicas} replicas: it is autoscaled according to its \
+             {AUTOSCALE_PREFIX}* labels"
         ));
     }
     let mut accepted = revised(context.state, service, warnings);

@@ -318,7 +318,7 @@ pub(crate) fn check_leave(force: bool, managers: Managers) -> Result<(), Refusal
 pub(super) fn rotate_ca(context: &mut Context<'_>, rotate: CaRotate) -> Outcome {
     let mut cluster = managed(context)?.clone();
     if rotate.ca_digest.len() != TOKEN_DIGEST_LEN {
-        return Err(Refusal::internal("the authority's digest is not one"));
+        return Err(Refusal::internal("invalid CA digest length"));
     }
     cluster.ca_key_pem = rotate.ca_key_pem;
     if rotate.ca_cert_pem != cluster.ca_cert_pem {
@@ -389,11 +389,11 @@ fn check(spec: &ClusterSpec) -> Result<(), Refusal> {
     for server in &spec.ca_config.external_cas {
         let (protocol, url) = (&server.protocol, &server.url);
         if !protocol.eq_ignore_ascii_case("cfssl") {
-            let message = format!("invalid protocol: {protocol:?}: external CAs speak \"cfssl\"");
+            let message = format!("invalid protocol: {protocol:?}: external CAs must use \"cfssl\"");
             return Err(Refusal::invalid(message));
         }
         if !url.starts_with("https://") {
-            let message = format!("the URL of an external CA begins with https://, not {url:?}");
+            let message = format!("the URL of an external CA must begin with https://, got {url:?}");
             return Err(Refusal::invalid(message));
         }
     }

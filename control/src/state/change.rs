@@ -195,7 +195,7 @@ impl State {
                     self.rehold(&before, &[]);
                 }
             }
-            _ => unreachable!("apply_one passes on only changes of assignments"),
+            _ => unreachable!("apply_one forwards only assignment changes"),
         }
     }
 

@@ -444,7 +444,7 @@ fn choose<'a>(offers: &'a [Offer], platforms: &[Platform]) -> Result<Chosen<'a>>
         let Some((_, best)) = ranked.min_by_key(|(rank, _)| *rank) else {
             let there: Vec<String> = all.iter().map(|one| one.platform.to_string()).collect();
             return Err(Error::not_found(format!(
-                "there is none for {wanted}, only for {}",
+                "no image for platform {wanted}, only for {}",
                 there.join(", ")
             )));
         };

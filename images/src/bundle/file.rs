@@ -95,7 +95,7 @@ impl Bundle {
             // Extension records between entries would be lost when an entry is omitted.
             let kind = entry.header().entry_type();
             if from != end || !(kind.is_file() || kind.is_dir()) {
-                return Err(within(Error::invalid("a bundle has plain files only")));
+                return Err(within(Error::invalid("a bundle may contain regular files only")));
             }
             if to > whole {
                 return Err(within(Error::invalid("unexpected EOF")));
@@ -202,7 +202,7 @@ impl Bundle {
             Document::Manifest(manifest) => {
                 let config = self.reading.documents.get(&manifest.config.digest);
                 let config = config.ok_or_else(|| {
-                    Error::invalid(format!("the bundle lacks {}", manifest.config.digest))
+                    Error::invalid(format!("the bundle is missing {}", manifest.config.digest))
                 })?;
                 all.push(Listed {
                     name: name.map(str::to_owned),

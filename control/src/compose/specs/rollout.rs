@@ -31,7 +31,8 @@ pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, Problem> {
         "global-job" => mode.global_job = Some(Empty {}),
         unknown => {
             let what = format!(
-                "unknown mode {unknown:?}: it is replicated, global, replicated-job or global-job"
+                "unknown mode {unknown:?}: must be replicated, global, replicated-job or \
+                 global-job"
             );
             return Err(wrong(what).within("mode"));
         }
