@@ -67,7 +67,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] (worker|manager)",
         "Show or change the tokens that let nodes join",
         Arity::Exactly(1),
-        &["q quiet bool Only the token\n. rotate bool Change it first"],
+        &["q quiet bool Print only the token\n. rotate bool Rotate the token first"],
         join_token,
     ),
     Command::new(
@@ -75,7 +75,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS]",
         "Leave the swarm",
         Arity::Exactly(0),
-        &["f force bool Leave whatever it costs the swarm"],
+        &["f force bool Force this node to leave, even if the swarm loses its quorum"],
         leave,
     ),
     Command::new(
@@ -113,7 +113,7 @@ q quiet bool Show no progress
         "[OPTIONS]",
         "Show or change the key that unlocks managers",
         Arity::Exactly(0),
-        &["q quiet bool Only the key\n. rotate bool Change it first"],
+        &["q quiet bool Print only the key\n. rotate bool Rotate the key first"],
         unlock_key,
     ),
     Command::new(

@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["system events", "events"],
         "[OPTIONS]",
-        "Show what happens, as it happens",
+        "Stream events in real time",
         Arity::Exactly(0),
         &["\
 f filter filter Show only these (type=…, event=…, container=…, …)
@@ -60,17 +60,18 @@ f filter filter Show only these (type=…, event=…, container=…, …)
     Command::new(
         &["system df"],
         "[OPTIONS]",
-        "Show how much disk is used",
+        "Show disk usage",
         Arity::Exactly(0),
         &[
-            ". format string Print by a template, table TEMPLATE, or json\nv verbose bool Show each thing",
+            ". format string Format the output: a template, table TEMPLATE, or json\nv \
+             verbose bool Show the usage of each object",
         ],
         df::run,
     ),
     Command::new(
         &["system prune"],
         "[OPTIONS]",
-        "Remove what is unused",
+        "Remove unused data",
         Arity::Exactly(0),
         &["\
 a all bool All unused images, not only those without a name
@@ -82,7 +83,7 @@ f force bool Do not ask
     Command::new(
         &["system dial-stdio"],
         "",
-        "Pass standard input and output on to the node's API",
+        "Proxy standard input and output to the node's API",
         Arity::Exactly(0),
         &[],
         dial_stdio,

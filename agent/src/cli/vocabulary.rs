@@ -21,7 +21,7 @@ pub(super) const GROUPS: &[Group] = &[
     },
     Group {
         name: "config",
-        about: "Work with files that the swarm keeps for its services",
+        about: "Work with config files for swarm services",
         swarm: true,
     },
     Group {
@@ -46,7 +46,7 @@ pub(super) const GROUPS: &[Group] = &[
     },
     Group {
         name: "secret",
-        about: "Work with secrets that the swarm keeps for its services",
+        about: "Work with secrets for swarm services",
         swarm: true,
     },
     Group {

@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["volume create"],
         "[OPTIONS] [VOLUME]",
-        "Make a volume",
+        "Create a volume",
         Arity::AtMost(1),
         &[
             "d driver string Volume driver (default local)\n. label list Label of the volume\n. name string The same as VOLUME\no opt map Option for the driver",
@@ -37,7 +37,7 @@ q quiet bool Only names"],
     Command::new(
         &["volume inspect"],
         "[OPTIONS] VOLUME [VOLUME...]",
-        "Show all there is to know of volumes",
+        "Show detailed information about volumes",
         Arity::AtLeast(1),
         &[inspect::FLAGS],
         |inv| inspect::of_type(inv, "volume"),
@@ -47,7 +47,7 @@ q quiet bool Only names"],
         "[OPTIONS] VOLUME [VOLUME...]",
         "Remove volumes",
         Arity::AtLeast(1),
-        &["f force bool Remove though the driver refuses"],
+        &["f force bool Remove the volume even if its driver returns an error"],
         remove,
     ),
     Command::new(
@@ -56,7 +56,8 @@ q quiet bool Only names"],
         "Remove unused volumes",
         Arity::Exactly(0),
         &[
-            "a all bool Volumes with names too\n. filter filter Remove only these (label=…)\nf force bool Do not ask",
+            "a all bool Also remove named volumes\n. filter filter Remove only matching \
+             volumes (label=…)\nf force bool Do not prompt for confirmation",
         ],
         prune,
     ),

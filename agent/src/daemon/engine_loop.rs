@@ -379,12 +379,12 @@ async fn carry_out(batches: Receiver<Batch>, executor: Executor) {
         if let Some(underlay) = batch.underlay
             && let Err(error) = executor.network().set_underlay(underlay).await
         {
-            log::error!("tunnels between nodes: {error}");
+            log::error!("failed to configure the tunnels between nodes: {error}");
         }
         if let Some(networks) = batch.networks
             && let Err(error) = executor.network().set_cluster_networks(networks).await
         {
-            log::error!("networks of the cluster: {error}");
+            log::error!("failed to configure the cluster networks: {error}");
         }
         if let Some(routes) = batch.routes
             && let Err(error) = executor.network().set_routes(routes).await

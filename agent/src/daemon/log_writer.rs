@@ -72,7 +72,7 @@ fn keep(
         let mut told = false;
         while let Err(error) = logs.apply(&mut writes, metrics) {
             if !told {
-                log::error!("the swarm's state cannot be stored: {error}; trying again");
+                log::error!("failed to save the swarm state: {error}; trying again");
                 set_error(Some(error.message.clone()));
                 told = true;
             }
@@ -88,7 +88,7 @@ fn keep(
         }
         if told {
             set_error(None);
-            log::info!("the swarm's state is stored again");
+            log::info!("the swarm state is being saved again");
         }
         spine.send_blocking(Message::Input(Input::Stored(stored)));
     }

@@ -283,7 +283,7 @@ fn open_door(flags: &Flags, server: &mut Server) -> Option<Door> {
         server.add(listeners)?;
         Ok(door)
     });
-    let lost = "containers that mount the API's socket lose it with this agent";
+    let lost = "containers that mount the API socket will lose API access when this agent exits";
     opened
         .inspect_err(|error| log::warn!("{lost}: {error}"))
         .ok()
@@ -333,7 +333,7 @@ fn introduce(facts: &NodeFacts) {
 /// Returns the log text for what happens to the containers at shutdown.
 fn fate(drains: bool) -> &'static str {
     match drains {
-        true => "are stopped too",
+        true => "will be stopped too",
         false => "run on",
     }
 }
@@ -351,7 +351,7 @@ async fn open_engine(
     if Journal::recover(engine::Log::Consensus, &consensus_bytes).is_err()
         && let Err(error) = storage::keep_damaged(&folder)
     {
-        log::warn!("nothing is kept of the damaged log: {error}");
+        log::warn!("no copy of the damaged log is kept: {error}");
     }
     let (node, node_bytes) = Log::open(&flags.data_dir.join("node"))?;
     let mut seed = [0_u8; 32];
@@ -409,7 +409,8 @@ async fn wait_for(mut signals: Signals) {
     }
     let again = async move {
         if let Some(Ok(signal)) = signals.next().await {
-            log::warn!("{signal:?} received again: what is under way is left as it is");
+            log::warn!("{signal:?} received again: exiting immediately, without waiting for \
+             operations in progress");
             std::process::exit(128 + signal as i32);
         }
     };

@@ -420,7 +420,7 @@ impl Packer {
         depth: usize,
     ) -> io::Result<()> {
         if depth > DEPTH_MAX {
-            return Err(io::Error::other("folders are nested too deep"));
+            return Err(io::Error::other("directory tree is too deep"));
         }
         // The root of an export has no name.
         if !as_name.as_os_str().is_empty() {

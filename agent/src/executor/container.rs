@@ -168,7 +168,7 @@ impl Container {
     /// not stop.
     pub(super) fn save_state_or_log(&self) {
         if let Err(error) = self.save_state(Durability::Cached) {
-            log::error!("container {}: its state is not kept: {error}", self.id);
+            log::error!("failed to save the state of container {}: {error}", self.id);
         }
     }
 

@@ -42,7 +42,7 @@ impl Executor {
         Exit {
             code: KILLED,
             at: super::now(),
-            error: "the container's monitor was killed".into(),
+            error: "the container's shim was killed".into(),
             ..Exit::default()
         }
     }
@@ -54,7 +54,7 @@ impl Executor {
         crate::threads::unblock(move || {
             super::orphans::kill(id.as_str());
             if let Err(error) = cgroup::sweep(&group) {
-                log::warn!("container {id}: control group: {error}");
+                log::warn!("container {id}: failed to clean up its cgroup: {error}");
             }
             crate::shim::forget(&folder, id.as_str());
         })
@@ -107,7 +107,7 @@ impl Executor {
     pub(super) async fn release_run(&self, container: &Arc<Container>) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
-            log::warn!("container {id}: network after its exit: {error}");
+            log::warn!("failed to detach container {id} from its networks after it exited: {error}");
         }
         let folder = self.run_folder(id);
         let group = self.cgroup(&container.life().record);

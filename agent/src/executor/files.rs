@@ -152,8 +152,8 @@ impl Files {
         let folder = self.of(container);
         if self.has_lost(container, targets) {
             return Err(Error::conflict(format!(
-                "the secrets and configs of container {container} went with its task: \
-                 `service update --force` makes another"
+                "the secrets and configs of container {container} were removed with its \
+                 task: run `service update --force` to create a new task"
             )));
         }
         let targets = targets.iter().enumerate();

@@ -119,7 +119,7 @@ impl Executor {
         let used = self.image_uses().into_iter().map(|one| one.image).collect();
         let images = self.0.images.clone();
         if let Err(error) = crate::threads::unblock(move || images.gc(&used)).await {
-            log::warn!("images no container uses any more: {error}");
+            log::warn!("failed to garbage-collect unused images: {error}");
         }
     }
 
@@ -137,7 +137,7 @@ impl Executor {
 pub(super) fn defaults(config: &Config) -> Result<ContainerDefaults> {
     let words = serde_json::to_value(config).and_then(serde_json::from_value);
     let mut defaults: ContainerDefaults =
-        words.map_err(|e| Error::internal(format!("the container's configuration: {e}")))?;
+        words.map_err(|e| Error::internal(format!("failed to convert the container's configuration: {e}")))?;
     defaults.shell = defaults.shell.filter(|words| !words.is_empty());
     Ok(defaults)
 }

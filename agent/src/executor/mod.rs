@@ -203,7 +203,7 @@ impl Executor {
     async fn observe(&self, observation: Observation) {
         let told = self.0.observations.send(Box::new(observation)).await;
         if told.is_err() {
-            log::debug!("an observation came after the end");
+            log::debug!("dropped an observation during shutdown");
         }
     }
 

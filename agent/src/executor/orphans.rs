@@ -22,7 +22,7 @@ pub(super) fn kill(id: &str) {
         }
         for pid in pids {
             log::warn!(
-                "container {id}: killing process {}, which its shim left",
+                "container {id}: killing process {}, orphaned by its shim",
                 pid.as_raw_nonzero()
             );
             // The process may have exited already.

@@ -209,7 +209,7 @@ impl Executor {
         match self.0.files.ask(&FileId::from(service)).await {
             Ok(content) => login_for(registry, &content.data),
             Err(error) => {
-                log::debug!("service {service} has no login for a registry: {error}");
+                log::debug!("no registry credentials for service {service}: {error}");
                 None
             }
         }
@@ -284,7 +284,7 @@ async fn tidy(images: Store) {
     loop {
         let store = images.clone();
         if let Err(error) = crate::threads::unblock(move || store.tidy()).await {
-            log::warn!("room for images: {error}");
+            log::warn!("image garbage collection failed: {error}");
         }
         smol::Timer::after(TIDY_EVERY).await;
     }

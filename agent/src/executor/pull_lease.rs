@@ -65,7 +65,7 @@ impl Executor {
         let ask = |is_first: bool| async move {
             let turn = self.turn(image, Said::Wants).await;
             if is_first && turn == Some(Turn::Wait) {
-                let (task, message) = (task.clone(), format!("another node pulls {name}"));
+                let (task, message) = (task.clone(), format!("another node is pulling {name}"));
                 self.observe(Observation::Preparing { task, message }).await;
             }
             turn

@@ -95,7 +95,7 @@ impl Ledger {
             Durability::Cached => Ok(()),
         });
         inner.is_doubtful = done.is_err();
-        done.map_err(|error| error.within("keep a container's record"))
+        done.map_err(|error| error.within("save a container's record"))
     }
 }
 
@@ -107,7 +107,7 @@ impl Inner {
             // Unsynced entries may reach the disk in any order, so a power failure can leave a
             // later one without an earlier one. All synced entries come before both.
             log::warn!(
-                "{}: not read from byte {} on: {}",
+                "{}: ignoring the log from byte {} onward: {}",
                 folder.display(),
                 damage.offset,
                 damage.reason

@@ -75,7 +75,7 @@ impl Executor {
         }
         self.0.network.adopt(&lives, held.await).await?;
         log::info!(
-            "{} containers, {} of them run",
+            "restored {} containers, {} running",
             self.all().len(),
             running.len()
         );
@@ -135,7 +135,7 @@ impl Executor {
             let name = entry.file_name().to_string_lossy().into_owned();
             let id = name.strip_suffix(shim::rootfs::APART_SUFFIX);
             if !records.contains_key(id.unwrap_or(&name)) {
-                log::info!("container {name} has no record; erased");
+                log::info!("container {name} has no record; removing its directory");
                 if let Err(error) = disk::remove_tree(&entry.path()) {
                     log::warn!("{}", disk::failure("remove", &entry.path(), &error));
                 }
@@ -184,7 +184,7 @@ impl Executor {
         };
         let path = self.run_folder(id).join("live");
         let live = disk::read_record::<Live>(&path).unwrap_or_else(|error| {
-            log::error!("container {id}: its addresses are lost: {error}");
+            log::error!("failed to restore the addresses of container {id}: {error}");
             None
         });
         let group = self.cgroup(&container.life().record);
@@ -224,7 +224,7 @@ impl Executor {
     async fn settle(&self, container: &Arc<Container>) -> bool {
         let socket = self.shim_folder().join(format!("{}.sock", container.id));
         if let Err(error) = shim::rootfs::Own::of(&container.folder).join() {
-            log::error!("container {}: its changes are apart: {error}", container.id);
+            log::error!("container {}: failed to move its upper directory back: {error}", container.id);
         }
         // A leftover socket means that a run needs cleaning up, regardless of the state.
         let unsettled = socket.exists();

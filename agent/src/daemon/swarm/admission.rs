@@ -33,7 +33,7 @@ impl Swarm {
     async fn answer(&self, from: SocketAddr, mut ask: JoinAsk) -> Result<JoinAnswer> {
         let node = Authority::asker(&ask.request)?;
         let mut about: About = postcard::from_bytes(&ask.description)
-            .map_err(|e| Error::invalid(format!("node {node}: its description: {e}")))?;
+            .map_err(|e| Error::invalid(format!("node {node}: invalid node description: {e}")))?;
         let addr = *ask.advertise.get_or_insert(from);
         let join = NodeJoin {
             token: ask.token.clone(),
@@ -73,12 +73,12 @@ impl Swarm {
             Answer::Joined(joined) => {
                 let role = joined.role;
                 let admitted = self.sign(*joined, ask, addr).await?;
-                log::info!("node {node} at {addr} gets a certificate as {role:?}");
+                log::info!("issued a certificate to node {node} at {addr} with role {role:?}");
                 Ok(Outcome::Answered(JoinAnswer::Admitted(Box::new(admitted))))
             }
             Answer::NotAMember => Ok(Outcome::Answered(JoinAnswer::NotAMember)),
             other => Err(Error::internal(format!(
-                "a join was answered with {other:?}"
+                "unexpected response to a join request: {other:?}"
             ))),
         }
     }

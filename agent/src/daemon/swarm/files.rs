@@ -62,17 +62,17 @@ impl Swarm {
         if let Some(own) = own {
             return Ok(own);
         }
-        let mut why = Error::unavailable("no manager is known that could give it");
+        let mut why = Error::unavailable("no known manager to fetch it from");
         for manager in managers {
             let patience = async {
                 smol::Timer::after(ANSWER).await;
-                Err(Error::unavailable("no answer in time"))
+                Err(Error::unavailable("no response in time"))
             };
             match or(self.fetch(&manager, file), patience).await {
                 Ok(Some(content)) => return Ok(content),
                 Ok(None) => {
                     let node = &manager.node;
-                    why = Error::not_found(format!("manager {node} does not give it to this node"));
+                    why = Error::not_found(format!("manager {node} did not provide it to this node"));
                 }
                 Err(error) => why = error.within(format!("manager {}", manager.node)),
             }
@@ -85,7 +85,7 @@ impl Swarm {
     async fn fetch(&self, manager: &Contact, file: &FileId) -> Result<Option<Content>> {
         let transport = self.transport();
         let transport =
-            transport.ok_or_else(|| Error::unavailable("this node reaches no other"))?;
+            transport.ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
         let lost = |e: std::io::Error| Error::unavailable(e.to_string());
         let mut stream = transport.open(manager, Kind::File).await?;
         stream
@@ -107,7 +107,7 @@ impl Swarm {
             Err(std::io::ErrorKind::TimedOut.into())
         };
         if let Err(error) = or(self.answer_file(&to, stream), patience).await {
-            log::debug!("node {to}: a file: {error}");
+            log::debug!("failed to serve a file to node {to}: {error}");
         }
     }
 

@@ -91,7 +91,7 @@ impl Swarm {
         let place = Place::of("", "", &self.0.flags, None)?;
         self.open(place.listen, None)?;
         self.settle(place).await?;
-        log::info!("this node had founded a swarm without its certificate, and has it now");
+        log::info!("finished an interrupted swarm init: this node now has its certificate");
         Ok(())
     }
 

@@ -76,7 +76,7 @@ impl Plan {
             return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
         }
         if request.remote_addrs.len() > REMOTES_MAX {
-            let message = format!("more than {REMOTES_MAX} addresses of managers to join");
+            let message = format!("cannot join with more than {REMOTES_MAX} manager addresses");
             return Err(Error::invalid(message));
         }
         let availability = match request.availability.as_str() {
@@ -119,7 +119,7 @@ impl Swarm {
             };
         }
         let answered = async {
-            let canceled = || Error::conflict("the node was told to leave while it joined");
+            let canceled = || Error::conflict("the join was canceled by a request to leave the swarm");
             outcome.recv().await.unwrap_or_else(|_| Err(canceled()))
         };
         let late = async {
@@ -243,7 +243,7 @@ impl Swarm {
                 false => Error::invalid(reason),
             }),
             // Managers send this only for requests without a token.
-            Ok(JoinAnswer::NotAMember) => Err(Error::unavailable("the token was not looked at")),
+            Ok(JoinAnswer::NotAMember) => Err(Error::unavailable("the manager did not check the join token")),
             Err(error) if error.message.contains(WRONG_CA) => Err(Error::invalid(format!(
                 "{WRONG_CA}. Expected: {}: the token is another swarm's, or older than its root \
                  certificate",

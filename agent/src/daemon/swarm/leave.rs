@@ -85,7 +85,7 @@ impl Swarm {
         };
         smol::future::or(handed_over, async {
             smol::Timer::after(HANDOVER).await;
-            log::warn!("no manager took over the lead: the others have to elect one");
+            log::warn!("leadership transfer timed out: the other managers must elect a leader");
         })
         .await;
     }

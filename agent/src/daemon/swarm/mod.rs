@@ -147,14 +147,15 @@ impl Swarm {
     pub(super) fn start(&self) {
         // The membership has most of this information too, so an error is not fatal.
         let place = advertise_addr::Place::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
-            log::error!("{error}; this node listens where its flags say");
+            log::error!("{error}; this node uses the listen address from its flags");
             None
         });
         *lock(&self.0.place) = place;
         crate::threads::spawn(self.clone().keep_sealed()).detach();
         if self.is_locked() {
             log::warn!(
-                "this manager is locked: its containers run on; `swarm unlock` for the rest"
+                "this manager is locked: its containers keep running; run `swarm unlock` \
+                 to resume swarm operations"
             );
         } else {
             self.go_in();
@@ -167,7 +168,8 @@ impl Swarm {
         let swarm = self.clone();
         crate::threads::spawn(async move {
             if let Err(error) = swarm.finish_founding().await {
-                log::error!("a swarm that was not founded whole: {error}");
+                log::error!("failed to finish initializing a swarm that was not founded completely: \
+                 {error}");
             }
             swarm.clone().open_at_start().await;
             crate::threads::spawn(swarm.clone().follow_address()).detach();

@@ -80,7 +80,7 @@ pub(super) async fn tables(spine: &Spine) -> Option<Tables> {
 /// Like `tables`, but fails if this node is not a manager.
 pub(super) async fn managed(spine: &Spine) -> Result<Tables> {
     let tables = tables(spine).await;
-    tables.ok_or_else(|| Error::unavailable("this node manages no swarm"))
+    tables.ok_or_else(|| Error::unavailable("this node is not a swarm manager"))
 }
 
 impl Swarm {
@@ -149,7 +149,7 @@ impl Swarm {
         let mut expiry = lock(&self.0.expiry);
         let is_early = expiry.heeded.is_some_and(|at| at.elapsed() < HEED_EVERY);
         if !is_early && !expiry.is_said && managers.iter().any(|it| it.node == *by) {
-            log::info!("manager {by} says that this node's certificate has run out");
+            log::info!("manager {by} reports that this node's certificate has expired");
             expiry.is_said = true;
             self.ring();
         }
@@ -196,14 +196,15 @@ impl Swarm {
     }
 
     fn not_renewed(&self, error: &Error) {
-        log::warn!("no other certificate: {error}; trying again");
+        log::warn!("failed to renew this node's certificate: {error}; trying again");
         let has_run_out = self
             .member()
             .and_then(|member| member.certificate().ok())
             .is_some_and(|certificate| certificate.not_after <= self.clock().now());
         if has_run_out {
             let message = format!(
-                "this node's certificate has run out: {error}; its clock says {}: set it if that is wrong",
+                "this node's certificate has expired: {error}; the system time is {}: set \
+                 the clock if that is wrong",
                 crate::executor::now()
             );
             *lock(&self.0.trouble) = Some(message);
@@ -212,7 +213,7 @@ impl Swarm {
 
     async fn renew(&self) -> Result<()> {
         let member = self.member();
-        let member = member.ok_or_else(|| Error::internal("no membership to renew"))?;
+        let member = member.ok_or_else(|| Error::internal("cannot renew the certificate: this node is not a swarm member"))?;
         let certificate = member.certificate()?;
         let role = self.wanted(&certificate);
         let has_run_out = certificate.not_after <= self.clock().now();
@@ -340,7 +341,7 @@ impl Swarm {
         let _turn = self.0.turn.lock().await;
         let now = self.member();
         if now.is_none_or(|now| now.cluster != member.cluster) {
-            return Err(Error::conflict("this node left its swarm meanwhile"));
+            return Err(Error::conflict("this node left its swarm during the certificate renewal"));
         }
         self.take(member).await
     }

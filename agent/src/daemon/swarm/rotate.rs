@@ -29,7 +29,7 @@ impl Swarm {
         if let Some(rotate) = next {
             let request = Request::CaRotate(Box::new(rotate));
             self.0.spine.request(request).await?;
-            log::info!("the swarm gets another root certificate");
+            log::info!("rotating the swarm's root certificate");
             self.ring();
         }
         self.sealed().await?;
@@ -75,7 +75,7 @@ impl Swarm {
         };
         // It must be possible to replace a CA that can no longer sign.
         let ca_cross_pem = cross.unwrap_or_else(|error| {
-            log::warn!("{error}: nodes that are away now have to join again");
+            log::warn!("{error}: nodes that are currently offline must join again");
             String::new()
         });
         Ok(Some(CaRotate {
@@ -150,7 +150,7 @@ impl Swarm {
         if let Some(member) = lock(&self.0.identity).member() {
             match tls(&member.ca_certs_pem, &member.chain_pem) {
                 Ok(tls) => about.tls = tls,
-                Err(error) => log::error!("this node's certificate: {error}"),
+                Err(error) => log::error!("failed to read this node's certificate: {error}"),
             }
         }
         about

@@ -21,8 +21,8 @@ impl Swarm {
             };
             let addr = moved.addr;
             match self.relocate(moved).await {
-                Ok(()) => log::info!("others reach this node at {addr} from now on"),
-                Err(error) => log::error!("this node moved to {addr}: {error}"),
+                Ok(()) => log::info!("this node's advertise address changed to {addr}"),
+                Err(error) => log::error!("failed to change this node's advertise address to {addr}: {error}"),
             }
         }
     }

@@ -19,7 +19,7 @@ const PARTS: [(&str, State, &str); 5] = [
     (
         "nf_tables",
         State::Problem,
-        "no port is published, and no service found",
+        "port publishing and service discovery do not work",
     ),
     (
         "vxlan",
@@ -57,7 +57,8 @@ fn look_at_wifi(found: &mut Findings, interface: &str, saves_power: Option<bool>
         None => (
             State::Warning,
             format!(
-                "power saving may be on on {interface} (install iw to find out), which stalls the link for seconds: {remedy}"
+                "power saving may be enabled on {interface} (install iw to check), which \
+                 stalls the link for seconds: {remedy}"
             ),
         ),
     };
@@ -76,7 +77,8 @@ fn look_at_kernel(found: &mut Findings) {
         // If no kernel has modules installed, everything may be built in.
         if fs::read_dir(all).is_ok_and(|mut others| others.next().is_some()) {
             let text = format!(
-                "the modules of {release}, which runs, are gone: after an upgrade of the kernel, restart the machine"
+                "the modules of the running kernel {release} are missing: reboot if the \
+                 kernel was upgraded"
             );
             found.add(State::Warning, "kernel", &text);
         }
@@ -117,7 +119,7 @@ fn look_at_disk(found: &mut Findings, folder: &str) {
         );
         found.add(State::Problem, "disk", &text);
     } else if free < FREE_MIN {
-        let text = format!("{size} free in {folder}: `system prune -a` removes what is unused");
+        let text = format!("{size} free in {folder}: run `system prune -a` to remove unused data");
         found.add(State::Warning, "disk", &text);
     } else {
         found.add(State::Fine, "disk", &format!("{size} free in {folder}"));

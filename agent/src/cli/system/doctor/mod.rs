@@ -117,7 +117,7 @@ fn look_for_agent(found: &mut Findings, fault: &Fault, is_here: bool) {
     let way_out = match fault.message.starts_with("permission denied") {
         true => ": be root, or a member of the group docker",
         false => {
-            " `systemctl start skep` or, as root, `skep agent` starts one; `journalctl -u skep` tells why it ended"
+            " Start the agent with `systemctl start skep` or, as root, `skep agent`; `journalctl -u skep` shows why it exited"
         }
     };
     found.add(State::Problem, "agent", &format!("{fault}{way_out}"));
@@ -160,13 +160,14 @@ fn look_at_swarm(found: &mut Findings, info: &Value) {
         "locked" => found.add(
             State::Problem,
             "swarm",
-            "locked since the agent started: `swarm unlock` takes the key",
+            "locked since the agent started: run `swarm unlock` and enter the unlock key",
         ),
         "pending" => {
             let managers = info.list("Swarm.RemoteManagers").iter();
             let managers: Vec<&str> = managers.map(|of| of.text("Addr")).collect();
             let mut text = format!(
-                "no manager has let this node in yet: is one on, and reached by UDP, at {}?",
+                "no manager has admitted this node yet: check that one is running and \
+                 reachable over UDP at {}.",
                 managers.join(", ")
             );
             if !error.is_empty() {
@@ -189,7 +190,8 @@ fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
         match node.text("Status.State") {
             "ready" if is_manager && node.text("ManagerStatus.Reachability") == "unreachable" => {
                 let text =
-                    format!("{name} at {addr} is on, but does not manage: `info` there says why");
+                    format!("{name} at {addr} is up, but unreachable as a manager: run `info` on \
+                     that node for the cause");
                 found.add(State::Problem, "node", &text);
             }
             "ready" => {}
@@ -202,7 +204,8 @@ fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
             }
             state => {
                 let text = format!(
-                    "{name} at {addr} is {state}: is it on, and does UDP get through to its port {PORT} and back?"
+                    "{name} at {addr} is {state}: check that it is running and that UDP \
+                     traffic to and from its port {PORT} is allowed"
                 );
                 found.add(State::Problem, "node", &text);
             }
@@ -212,7 +215,8 @@ fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
     found.add(State::Fine, "swarm", &text);
     if managers > 0 && managers % 2 == 0 {
         let text = format!(
-            "{managers} managers are no safer than {}: `node promote` or `node demote` one",
+            "{managers} managers tolerate no more failures than {}: use `node promote` or \
+             `node demote` to get an odd number",
             managers - 1
         );
         found.add(State::Warning, "swarm", &text);

@@ -276,7 +276,7 @@ impl Swarm {
             let question = Question::Shows(document.unwrap_or_default());
             let shown = self.ask_one::<()>(&leader, &question, QUESTION_MAX, PATIENCE);
             if let Err(error) = within(PATIENCE, shown).await {
-                return log::debug!("the leader is not shown {digest}: {error}");
+                return log::debug!("failed to send manifest {digest} to the leader: {error}");
             }
         }
     }
@@ -318,7 +318,7 @@ impl Swarm {
         within(ANSWER, say(&mut stream, &Question::Deploying(layer))).await?;
         match within(ANSWER, hear(&mut stream, QUESTION_MAX)).await? {
             true => Ok(Some(stream)),
-            false => Err(io::Error::other("it takes no requests of workers")),
+            false => Err(io::Error::other("it takes no requests from workers")),
         }
     }
 

@@ -325,7 +325,7 @@ impl Swarm {
                  more: {why}"
             )),
             (Kind::Unavailable, Ok(_)) => Error::not_found(format!(
-                "of {} other nodes none gives it: {error}",
+                "failed to fetch it from any of {} other nodes: {error}",
                 others.len()
             )),
             _ => error,
@@ -375,7 +375,7 @@ impl Swarm {
                 // A node that has one document usually has the rest.
                 Ok(()) => sources.extend(others.into_iter().find(|node| node.node == from)),
                 Err(error) if error.kind == Kind::Invalid => {
-                    log::warn!("node {from} gave a wrong document {digest}: {error}");
+                    log::warn!("node {from} sent an invalid document for {digest}: {error}");
                     liars.push(from);
                 }
                 Err(error) => return Err(error),
@@ -434,7 +434,7 @@ impl Swarm {
             match self.fetch_layer(key, fetch, &few, asked).await {
                 Ok(()) => return Ok(digest),
                 // Nodes of older versions do not serve uncompressed layers.
-                Err(error) => log::debug!("layer {layer} comes packed: {error}"),
+                Err(error) => log::debug!("falling back to the compressed form of layer {layer}: {error}"),
             }
         }
         let packed = Sought::new(layer, Some(size));
@@ -464,7 +464,7 @@ impl Swarm {
         if self.0.images.store.missing(&[layer]).is_empty() {
             return Ok(());
         }
-        let mut why = Error::unavailable(format!("no node gives layer {layer}"));
+        let mut why = Error::unavailable(format!("layer {layer} is not available from any node"));
         for source in sources {
             let asked = self.ask_list(source, layer, sought.guess);
             let list = match asked.await {
@@ -488,7 +488,7 @@ impl Swarm {
             let lack = size.saturating_sub(partial.kept_bytes());
             if lack > sought.most {
                 with(fetch, move |fetch| fetch.forget(&partial)).await?;
-                let message = format!("{lack} bytes of {layer} are new");
+                let message = format!("too much of layer {layer} is missing locally: {lack} bytes");
                 return Err(Error::unavailable(message));
             }
             // Put the list's source first: it has the layer, and only some nodes are contacted.
@@ -509,7 +509,7 @@ impl Swarm {
                 return Ok(());
             }
             why = Error::unavailable(format!(
-                "node {} told a wrong list of layer {layer}",
+                "node {} sent an invalid chunk list for layer {layer}",
                 source.node
             ));
             log::warn!("{why}");
@@ -525,7 +525,7 @@ impl Swarm {
             .await;
         let place = format!("node {}", source.node);
         let asked = asked.map_err(|e| Error::unavailable(format!("{place}: {e}")))?;
-        asked.ok_or_else(|| Error::unavailable(format!("no sound layer on {place}: {layer}")))
+        asked.ok_or_else(|| Error::unavailable(format!("no intact copy of layer {layer} on {place}")))
     }
 }
 

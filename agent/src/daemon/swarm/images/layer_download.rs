@@ -97,7 +97,7 @@ impl Swarm {
                 Next::Done => return Ok(()),
                 Next::Lost => {
                     let layer = taking.layer.short();
-                    let message = format!("no node in reach has the rest of layer {layer}");
+                    let message = format!("no reachable node has the rest of layer {layer}");
                     return Err(Error::unavailable(message));
                 }
                 Next::Ask { source, wish } => {
@@ -127,7 +127,8 @@ impl Swarm {
                     let is_over = lock(&taking.taker).failed(monotonic(), &source, part);
                     let layer = taking.layer.short();
                     match is_over {
-                        true => log::warn!("node {source}: layer {layer}: {why}; given up"),
+                        true => log::warn!("failed to download layer {layer} from node {source}: {why}; \
+                         giving up on this node"),
                         false => log::debug!("node {source}: layer {layer}: {why}"),
                     }
                 }

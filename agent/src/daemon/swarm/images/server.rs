@@ -49,7 +49,7 @@ impl Swarm {
         };
         let answered: io::Result<()> = answered.await;
         if let Err(error) = answered {
-            log::debug!("node {}: about an image: {error}", from.node);
+            log::debug!("failed to handle an image request from node {}: {error}", from.node);
         }
     }
 
