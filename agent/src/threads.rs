@@ -43,7 +43,9 @@ pub(crate) fn spawn<T: Send + 'static>(
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         let thread = thread::Builder::new().name("futures".into());
-        thread.spawn(run).expect("failed to start the executor thread");
+        thread
+            .spawn(run)
+            .expect("failed to start the executor thread");
     });
     EXECUTOR.spawn(future)
 }

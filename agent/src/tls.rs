@@ -446,7 +446,11 @@ pub(crate) mod tests {
     fn a_client_disconnect_closes_the_plaintext_stream() {
         let (listener, address, files) = listener("gone");
         let asks = sockopt::socket_keepalive(&listener.socket);
-        assert_eq!(asks, Ok(true), "keepalive must be enabled to detect silent clients");
+        assert_eq!(
+            asks,
+            Ok(true),
+            "keepalive must be enabled to detect silent clients"
+        );
         let accepted = thread::spawn(move || smol::block_on(listener.accept()).expect("accepts"));
         let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
         let mut client = accepted.join().expect("ends");

@@ -207,7 +207,10 @@ impl Journal {
 
     /// Returns the write that appends `payload`.
     pub fn append(&mut self, payload: &[u8]) -> Write {
-        assert!(self.offset > 0, "a log must be initialized with a replacement before appending");
+        assert!(
+            self.offset > 0,
+            "a log must be initialized with a replacement before appending"
+        );
         let bytes = frame(self.seq, payload);
         let offset = self.offset;
         self.seq = self.seq.wrapping_add(1);

@@ -252,8 +252,10 @@ pub(super) async fn give_back<B: Backend>(
         Err(error) => Err(error),
     };
     if let Err(error) = told {
-        log::debug!("failed to release the addresses of container {container}; they remain allocated \
-         for now: {error}");
+        log::debug!(
+            "failed to release the addresses of container {container}; they remain allocated \
+         for now: {error}"
+        );
     }
 }
 

@@ -99,8 +99,10 @@ q quiet bool Only ids"],
         "[OPTIONS]",
         "Remove unused networks",
         Arity::Exactly(0),
-        &[". filter filter Remove only matching networks (until=…, label=…)\nf force bool \
-         Do not prompt for confirmation"],
+        &[
+            ". filter filter Remove only matching networks (until=…, label=…)\nf force bool \
+         Do not prompt for confirmation",
+        ],
         prune,
     ),
 ];

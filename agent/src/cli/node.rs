@@ -29,7 +29,10 @@ q quiet bool Only ids"],
         "[OPTIONS] self|NODE [NODE...]",
         "Display detailed information on nodes",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
+        &[
+            inspect::FLAGS,
+            ". pretty bool Print in a human-readable format",
+        ],
         inspect_nodes,
     ),
     Command::new(

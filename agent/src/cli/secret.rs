@@ -50,7 +50,10 @@ l label list Label of the secret
         "[OPTIONS] SECRET [SECRET...]",
         "Display detailed information on secrets, excluding their content",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
+        &[
+            inspect::FLAGS,
+            ". pretty bool Print in a human-readable format",
+        ],
         |inv| show(inv, SECRET),
     ),
     Command::new(
@@ -87,7 +90,10 @@ l label list Label of the config
         "[OPTIONS] CONFIG [CONFIG...]",
         "Display detailed information on configs",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
+        &[
+            inspect::FLAGS,
+            ". pretty bool Print in a human-readable format",
+        ],
         |inv| show(inv, CONFIG),
     ),
     Command::new(

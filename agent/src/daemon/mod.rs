@@ -409,8 +409,10 @@ async fn wait_for(mut signals: Signals) {
     }
     let again = async move {
         if let Some(Ok(signal)) = signals.next().await {
-            log::warn!("{signal:?} received again: exiting immediately, without waiting for \
-             operations in progress");
+            log::warn!(
+                "{signal:?} received again: exiting immediately, without waiting for \
+             operations in progress"
+            );
             std::process::exit(128 + signal as i32);
         }
     };

@@ -142,13 +142,17 @@ impl Executor {
             volumes.release(&id);
             for name in own {
                 if let Err(error) = volumes.remove(&name) {
-                    log::warn!("failed to remove volume {name} after container creation failed: \
-                     {error}");
+                    log::warn!(
+                        "failed to remove volume {name} after container creation failed: \
+                     {error}"
+                    );
                 }
             }
             if let Err(error) = executor.0.ledger.remove(&id, Durability::Cached) {
-                log::warn!("failed to remove the record of container {id} after its creation failed: \
-                 {error}");
+                log::warn!(
+                    "failed to remove the record of container {id} after its creation failed: \
+                 {error}"
+                );
             }
             let _ = std::fs::remove_dir_all(executor.folder(&id));
             executor.0.files.drop_of(&id);

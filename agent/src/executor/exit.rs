@@ -107,7 +107,9 @@ impl Executor {
     pub(super) async fn release_run(&self, container: &Arc<Container>) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
-            log::warn!("failed to detach container {id} from its networks after it exited: {error}");
+            log::warn!(
+                "failed to detach container {id} from its networks after it exited: {error}"
+            );
         }
         let folder = self.run_folder(id);
         let group = self.cgroup(&container.life().record);

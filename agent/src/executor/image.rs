@@ -136,8 +136,11 @@ impl Executor {
 /// Converts a container's configuration to an image's. Both use Docker's JSON field names.
 pub(super) fn defaults(config: &Config) -> Result<ContainerDefaults> {
     let words = serde_json::to_value(config).and_then(serde_json::from_value);
-    let mut defaults: ContainerDefaults =
-        words.map_err(|e| Error::internal(format!("failed to convert the container's configuration: {e}")))?;
+    let mut defaults: ContainerDefaults = words.map_err(|e| {
+        Error::internal(format!(
+            "failed to convert the container's configuration: {e}"
+        ))
+    })?;
     defaults.shell = defaults.shell.filter(|words| !words.is_empty());
     Ok(defaults)
 }

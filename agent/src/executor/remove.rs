@@ -84,8 +84,10 @@ impl Executor {
             let _ = crate::shim::rootfs::Own::of(folder).join();
             if let Err(error) = executor.0.ledger.remove(id, durability) {
                 // The disk may be full, so free the container's files and try again.
-                log::warn!("failed to remove the record of container {id}: {error}; removing its \
-                 files first");
+                log::warn!(
+                    "failed to remove the record of container {id}: {error}; removing its \
+                 files first"
+                );
                 let _ = disk::remove_tree(folder);
                 executor.0.ledger.remove(id, durability)?;
             }

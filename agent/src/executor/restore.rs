@@ -224,7 +224,10 @@ impl Executor {
     async fn settle(&self, container: &Arc<Container>) -> bool {
         let socket = self.shim_folder().join(format!("{}.sock", container.id));
         if let Err(error) = shim::rootfs::Own::of(&container.folder).join() {
-            log::error!("container {}: failed to move its upper directory back: {error}", container.id);
+            log::error!(
+                "container {}: failed to move its upper directory back: {error}",
+                container.id
+            );
         }
         // A leftover socket means that a run needs cleaning up, regardless of the state.
         let unsettled = socket.exists();

@@ -392,8 +392,10 @@ impl Executor {
     async fn not_started(&self, container: &Arc<Container>, failure: &Failure, by: By) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
-            log::warn!("container {id}: failed to detach from the network after a failed start: \
-             {error}");
+            log::warn!(
+                "container {id}: failed to detach from the network after a failed start: \
+             {error}"
+            );
         }
         let folder = self.run_folder(id);
         let code = match failure.exit_code {

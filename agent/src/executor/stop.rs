@@ -359,7 +359,10 @@ fn cut_off(container: &Container) {
         life.state.cut_off = true;
     }
     if let Err(error) = container.save_state(Durability::Synced) {
-        log::error!("container {}: failed to save its state: {error}", container.id);
+        log::error!(
+            "container {}: failed to save its state: {error}",
+            container.id
+        );
     }
 }
 

@@ -80,7 +80,11 @@ impl Authority {
     pub(crate) fn load(certificate_pem: &str, key_pem: &str) -> Result<Self> {
         let der = match &certificates(certificate_pem)?[..] {
             [one] => one.clone(),
-            _ => return Err(Error::invalid("expected exactly one certificate for the cluster's CA")),
+            _ => {
+                return Err(Error::invalid(
+                    "expected exactly one certificate for the cluster's CA",
+                ));
+            }
         };
         if !certificate::is_authority(&der)? {
             return Err(Error::invalid("the certificate is not a CA's"));

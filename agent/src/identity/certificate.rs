@@ -154,7 +154,9 @@ fn one<'a, 'b: 'a>(
     name: &str,
 ) -> Result<String> {
     let (Some(value), None) = (values.next(), values.next()) else {
-        return Err(refused(&format!("expected exactly one {name} in its subject")));
+        return Err(refused(&format!(
+            "expected exactly one {name} in its subject"
+        )));
     };
     let text = value.as_str();
     let text = text.map_err(|_| refused(&format!("its {name} is not a valid string")))?;

@@ -30,7 +30,10 @@ pub(crate) fn pack<'a>(task_dirs: impl IntoIterator<Item = &'a Path>, staged: &P
     let mut all = true;
     for task_dir in task_dirs {
         if let Err(error) = pack_ring(task_dir, staged) {
-            log::warn!("{}: failed to compress the log: {error}", task_dir.display());
+            log::warn!(
+                "{}: failed to compress the log: {error}",
+                task_dir.display()
+            );
             all = false;
         }
     }

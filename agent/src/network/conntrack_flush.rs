@@ -112,7 +112,10 @@ impl Forgetting {
                 warn("flows", conntrack::forget(Flows::Of(gone, only)));
             }
             if let Some(task) = task {
-                warn("failed to flush a container's conntrack entries", task.forget());
+                warn(
+                    "failed to flush a container's conntrack entries",
+                    task.forget(),
+                );
             }
         }
     }

@@ -132,7 +132,10 @@ impl Core {
                 Ok(()) => drop(self.returning.insert(container, (ways.clone(), open))),
                 Err(e) => {
                     self.returning.remove(&container);
-                    warn(&format!("failed to set up the return path of container {container}"), Err(e));
+                    warn(
+                        &format!("failed to set up the return path of container {container}"),
+                        Err(e),
+                    );
                 }
             }
         }

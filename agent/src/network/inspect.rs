@@ -52,7 +52,9 @@ impl Core {
                 warnings.push(dropped_by(&tables, &bridges.collect::<Vec<_>>()));
             }
             Ok(_) => {}
-            Err(e) => log::debug!("network: cannot read the policies of other nftables tables: {e}"),
+            Err(e) => {
+                log::debug!("network: cannot read the policies of other nftables tables: {e}")
+            }
         }
         warnings
     }

@@ -182,16 +182,21 @@ impl Links {
                 LinkDummy::new(link).up().build(),
                 "a network without \"-o parent=LINK\" needs dummy interfaces, which this \
                  node's kernel does not support (module dummy): specify a link, or use \
-                 driver bridge with --internal".to_owned(),
+                 driver bridge with --internal"
+                    .to_owned(),
             ),
             Making::Vlan { on, id } => {
                 let index = self.index(&on).map_err(|_| {
-                    Error::invalid(format!("the parent interface of {link} was not found on this node: {on}"))
+                    Error::invalid(format!(
+                        "the parent interface of {link} was not found on this node: {on}"
+                    ))
                 })?;
                 (
                     LinkVlan::new(link, index, id).up().build(),
-                    format!("{link} is a VLAN of {on}, but this node's kernel has no VLAN support \
-                     (module 8021q): create that link another way, or use {on}"),
+                    format!(
+                        "{link} is a VLAN of {on}, but this node's kernel has no VLAN support \
+                     (module 8021q): create that link another way, or use {on}"
+                    ),
                 )
             }
         };

@@ -84,7 +84,10 @@ impl Core {
                 name: link.name.clone(),
             })
             .collect();
-        super::core::warn("failed to remove unused macvlan parent links", self.links.apply(&strangers));
+        super::core::warn(
+            "failed to remove unused macvlan parent links",
+            self.links.apply(&strangers),
+        );
         let mut failed = BTreeMap::new();
         for parent in &parents {
             if found.link(&parent.link).is_none()

@@ -123,7 +123,11 @@ fn on_own_thread<T: Send>(act: impl FnOnce() -> T + Send) -> Result<T> {
             .name("netns".into())
             .stack_size(THREAD_STACK_BYTES)
             .spawn_scoped(scope, act)
-            .map_err(|e| Error::internal(format!("network: cannot start a thread for a namespace: {e}")))?
+            .map_err(|e| {
+                Error::internal(format!(
+                    "network: cannot start a thread for a namespace: {e}"
+                ))
+            })?
             .join()
             .map_err(|_| Error::internal("network: a namespace's thread panicked"))
     })

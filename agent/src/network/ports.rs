@@ -350,7 +350,8 @@ fn bound(
     if protocol == Protocol::Sctp && !Path::new(TRACKS_SCTP).exists() {
         return Err(Refusal::Other(
             "cannot publish an SCTP port: this node's kernel has no SCTP connection \
-             tracking (CONFIG_NF_CT_PROTO_SCTP)".into(),
+             tracking (CONFIG_NF_CT_PROTO_SCTP)"
+                .into(),
         ));
     }
     let family = match host {

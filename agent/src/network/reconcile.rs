@@ -431,7 +431,8 @@ impl Core {
         }
         if let Err(e) = self.apply_firewall() {
             // Continue anyway: containers without a network can still run.
-            let trouble = format!("WARNING: published ports and outbound connections do not work: {e}");
+            let trouble =
+                format!("WARNING: published ports and outbound connections do not work: {e}");
             log::error!("network: {trouble}");
             self.troubles.insert(trouble);
         }
@@ -453,8 +454,10 @@ impl Core {
                 };
                 let range = Some(number..=number);
                 if let Err(refusal) = self.ports.take(container, protocol, &[host], range) {
-                    log::warn!("network: cannot reserve port {number} again for container \
-                     {container}, which keeps it: {refusal}");
+                    log::warn!(
+                        "network: cannot reserve port {number} again for container \
+                     {container}, which keeps it: {refusal}"
+                    );
                 }
             }
         }

@@ -181,8 +181,10 @@ impl Core {
             if let Some(tables) = &mut attached.tables
                 && let Err(e) = tables.put_right()
             {
-                log::warn!("network: failed to repair the nftables tables of container {container}: \
-                 {e}");
+                log::warn!(
+                    "network: failed to repair the nftables tables of container {container}: \
+                 {e}"
+                );
             }
         }
     }

@@ -96,10 +96,7 @@ impl Leaving {
             if let Some(thread) = one.thread
                 && thread.join().is_err()
             {
-                log::error!(
-                    "network: teardown of container {} panicked",
-                    one.container
-                );
+                log::error!("network: teardown of container {} panicked", one.container);
             }
             free.extend(one.endpoints);
         }

@@ -98,7 +98,9 @@ impl Ferries {
         if ferry.behind().may_send(from, frame) {
             ferry.give(frame);
         } else {
-            log::debug!("node {from}: dropped a frame that it is not allowed to send on network {vni}");
+            log::debug!(
+                "node {from}: dropped a frame that it is not allowed to send on network {vni}"
+            );
         }
     }
 }
@@ -151,7 +153,10 @@ async fn outward(courier: Arc<OnceLock<Box<dyn Courier>>>, ferry: Arc<Ferry>) {
         };
         if let Err(e) = went_on {
             // The device was deleted. The next link scan recreates it.
-            return log::debug!("network {}: cannot read from its TAP device: {e}", ferry.vni);
+            return log::debug!(
+                "network {}: cannot read from its TAP device: {e}",
+                ferry.vni
+            );
         }
     }
 }

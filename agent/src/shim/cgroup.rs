@@ -247,7 +247,9 @@ pub(crate) fn clear(cgroup: &Path) -> bool {
 /// Kills the remaining processes of a cgroup and removes it from all hierarchies.
 pub(crate) fn sweep(cgroup: &Path) -> Result<()> {
     if relative(cgroup).as_os_str().is_empty() {
-        return Err(Error::internal("refusing to kill and remove the root cgroup"));
+        return Err(Error::internal(
+            "refusing to kill and remove the root cgroup",
+        ));
     }
     let deadline = Instant::now() + SWEEP_TIMEOUT;
     loop {

@@ -416,7 +416,8 @@ async fn receive(connection: &Async<OwnedFd>) -> Result<Answer> {
     }
     let mut packet = vec![0; length.min(REQUEST_BYTES_MAX)];
     net::recv(connection, &mut packet[..], RecvFlags::empty()).map_err(std::io::Error::from)?;
-    postcard::from_bytes(&packet).map_err(|e| Error::internal(format!("invalid response from the shim: {e}")))
+    postcard::from_bytes(&packet)
+        .map_err(|e| Error::internal(format!("invalid response from the shim: {e}")))
 }
 
 /// Starts the shim process, sends it `launch` and reads the result.
@@ -484,7 +485,9 @@ fn send_first(to: &UnixStream, bytes: &[u8], passed: &[OwnedFd]) -> std::io::Res
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(PASSED_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !borrowed.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&borrowed)) {
-        return Err(std::io::Error::other("too many clients are waiting for the container to start"));
+        return Err(std::io::Error::other(
+            "too many clients are waiting for the container to start",
+        ));
     }
     let pieces = [std::io::IoSlice::new(bytes)];
     Ok(net::sendmsg(

@@ -103,7 +103,9 @@ impl Session {
         }
         match self.terminal {
             Some(_) => Ok(()),
-            None => Err(std::io::Error::other("no terminal file descriptor was received")),
+            None => Err(std::io::Error::other(
+                "no terminal file descriptor was received",
+            )),
         }
     }
 

@@ -45,7 +45,9 @@ impl Shared {
         drop(lines);
         match count {
             0..limits::LINES_MAX => log::info!("{from}: {what}"),
-            limits::LINES_MAX => log::info!("{from}: {what}; further messages are suppressed for now"),
+            limits::LINES_MAX => {
+                log::info!("{from}: {what}; further messages are suppressed for now")
+            }
             _ => {}
         }
     }

@@ -113,7 +113,11 @@ impl Ways {
         for (node, way) in ways {
             for open in &lock(&way.state).open {
                 if is_cut(&node, &open.shown) {
-                    close(&open.connection, CloseCode::Done, "frames are no longer allowed");
+                    close(
+                        &open.connection,
+                        CloseCode::Done,
+                        "frames are no longer allowed",
+                    );
                 }
             }
         }
@@ -186,7 +190,10 @@ async fn seek(shared: Arc<Shared>, way: Arc<Way>, to: Contact) {
     let mut state = lock(&way.state);
     state.is_sought = false;
     if let Err(error) = made {
-        log::info!("node {}: failed to open a frame connection: {error}", to.node);
+        log::info!(
+            "node {}: failed to open a frame connection: {error}",
+            to.node
+        );
         state.waiting.clear();
         state.not_before = Instant::now() + limits::BACKOFF_MIN;
     }
@@ -222,7 +229,10 @@ pub(super) async fn asked(shared: &Arc<Shared>, link: &Link) {
         return;
     };
     if let Err(error) = dial_one(shared, &slot, [address; 2]).await {
-        log::info!("node {}: failed to open a frame connection: {error}", link.node);
+        log::info!(
+            "node {}: failed to open a frame connection: {error}",
+            link.node
+        );
     }
 }
 

@@ -130,7 +130,11 @@ async fn converse(connection: &Connection, ask: &JoinAsk) -> Result<JoinAnswer, 
 pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
     let from = socket::remote(connection);
     let Some(place) = shared.strangers.take(from.ip()) else {
-        return close(connection, CloseCode::Busy, "too many nodes are joining at once");
+        return close(
+            connection,
+            CloseCode::Busy,
+            "too many nodes are joining at once",
+        );
     };
     let heard = soon(limits::JOIN + limits::FRAME_STALL, async {
         let streams = soon(limits::FRAME_STALL, async {

@@ -258,15 +258,24 @@ impl Transport {
             return;
         };
         let Some(frame) = frame::encode(message) else {
-            log::error!("node {}: dropped a message larger than the maximum frame size", to.node);
+            log::error!(
+                "node {}: dropped a message larger than the maximum frame size",
+                to.node
+            );
             return;
         };
         let lane = message.lane();
         match slot.push(lane, frame, message.since()) {
             Pushed::Queued => {}
-            Pushed::Dropped => log::debug!("node {}: {lane:?} send queue is full, message dropped", to.node),
+            Pushed::Dropped => log::debug!(
+                "node {}: {lane:?} send queue is full, message dropped",
+                to.node
+            ),
             Pushed::Overflowed => {
-                log::warn!("node {}: {lane:?} send queue is full; connection closed", to.node);
+                log::warn!(
+                    "node {}: {lane:?} send queue is full; connection closed",
+                    to.node
+                );
                 if let Some(link) = slot.link() {
                     close(&link.connection, CloseCode::Overflow, "send queue overflow");
                 }

@@ -329,7 +329,9 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, rustls::Error> {
         bounded(issuers)?;
         let Some(issuer) = issuers.first() else {
-            return Err(refused("received a certificate without its CA certificate".into()));
+            return Err(refused(
+                "received a certificate without its CA certificate".into(),
+            ));
         };
         let is_pinned = self.digests.contains(&identity::digest(issuer));
         let judge = self.judge.as_ref().filter(|_| !is_pinned);
@@ -340,7 +342,10 @@ impl ServerCertVerifier for Pinned {
         let certificate =
             Certificate::parse(leaf).map_err(|e| rustls::Error::General(e.message))?;
         if certificate.role != NodeRole::Manager {
-            return Err(refused(format!("node {} is not a manager", certificate.node)));
+            return Err(refused(format!(
+                "node {} is not a manager",
+                certificate.node
+            )));
         }
         let name = ServerName::try_from(certificate.node.as_str());
         let name = name.map_err(|e| refused(e.to_string()))?;

@@ -97,7 +97,9 @@ fn short(text: &str) -> Result<Vec<Port>, String> {
         None => (text, "tcp".to_owned()),
     };
     if !["tcp", "udp", "sctp"].contains(&protocol.as_str()) {
-        return Err(format!("invalid proto: {protocol}: must be tcp, udp or sctp"));
+        return Err(format!(
+            "invalid proto: {protocol}: must be tcp, udp or sctp"
+        ));
     }
     let (rest, target) = rest.rsplit_once(':').unwrap_or(("", rest));
     let (address, published) = rest.rsplit_once(':').unwrap_or(("", rest));

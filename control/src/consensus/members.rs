@@ -15,7 +15,9 @@ impl Consensus {
     /// invalid.
     pub fn add_learner(&mut self, raft_id: u64) -> Result<u64, String> {
         if raft_id == 0 || self.has(raft_id) {
-            return Err(format!("member {raft_id} is already in the Raft configuration"));
+            return Err(format!(
+                "member {raft_id} is already in the Raft configuration"
+            ));
         }
         self.change(ConfChangeType::AddLearnerNode, raft_id)
     }
@@ -81,7 +83,10 @@ impl Consensus {
         };
         let known = |of: &ConfChange| ConfChangeType::from_i32(of.change_type).is_some();
         let Some(change) = change.filter(known) else {
-            log::error!("entry {} contains an unknown membership change", entry.index);
+            log::error!(
+                "entry {} contains an unknown membership change",
+                entry.index
+            );
             return false;
         };
         match self.raw.apply_conf_change(&change) {
@@ -99,7 +104,10 @@ impl Consensus {
             }
             Err(e) => {
                 // Every member fails in the same way, so they stay consistent.
-                log::error!("failed to apply the membership change in entry {}: {e}", entry.index);
+                log::error!(
+                    "failed to apply the membership change in entry {}: {e}",
+                    entry.index
+                );
                 false
             }
         }

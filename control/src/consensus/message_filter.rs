@@ -68,7 +68,10 @@ pub(super) fn check(
     term_of: impl Fn(u64) -> Option<u64>,
 ) -> Verdict {
     let Some(kind) = MessageType::from_i32(message.msg_type) else {
-        return refuse(message, "unknown message type (possibly from a newer version)");
+        return refuse(
+            message,
+            "unknown message type (possibly from a newer version)",
+        );
     };
     if message.from != from || message.to != facts.me || from == facts.me {
         return refuse(message, "it is not between these two members");
@@ -151,7 +154,10 @@ fn append(message: &Message, facts: &Facts, term_of: impl Fn(u64) -> Option<u64>
             return refuse(message, "its entries are not consecutive");
         }
         if EntryType::from_i32(entry.entry_type).is_none() {
-            return refuse(message, "unknown entry type (possibly from a newer version)");
+            return refuse(
+                message,
+                "unknown entry type (possibly from a newer version)",
+            );
         }
         last = (entry.term, entry.index);
     }
@@ -198,7 +204,10 @@ fn snapshot(message: &Message) -> Verdict {
         && !distinct.contains(&0);
     match is_plain && is_sound {
         true => Take,
-        false => refuse(message, "the snapshot's membership configuration is invalid"),
+        false => refuse(
+            message,
+            "the snapshot's membership configuration is invalid",
+        ),
     }
 }
 

@@ -118,7 +118,10 @@ impl Engine {
             return;
         }
         if !message.may_send(from.role) {
-            log::warn!("node {} sent a message that only managers may send", from.node);
+            log::warn!(
+                "node {} sent a message that only managers may send",
+                from.node
+            );
             return;
         }
         let is_order = matches!(

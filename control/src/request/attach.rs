@@ -41,7 +41,8 @@ pub(super) fn attach(context: &mut Context<'_>, wanted: &Attach) -> Outcome {
         });
     }
     if state.attachments().count() >= ATTACHMENTS_MAX {
-        let message = format!("{ATTACHMENTS_MAX} containers are already attached: use services instead");
+        let message =
+            format!("{ATTACHMENTS_MAX} containers are already attached: use services instead");
         return Err(Refusal::conflict(message));
     }
     for ip in &wanted.addresses {

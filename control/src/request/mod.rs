@@ -205,7 +205,9 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
         Request::CaRotate(rotate) => swarm::rotate_ca(context, *rotate),
         Request::CaRetire => swarm::retire_ca(context),
         Request::NodePrune => node::prune(context),
-        Request::SwarmLeave { .. } => Err(Refusal::internal("a swarm leave request must be handled by the local node")),
+        Request::SwarmLeave { .. } => Err(Refusal::internal(
+            "a swarm leave request must be handled by the local node",
+        )),
         Request::SwarmUpdate {
             version,
             spec,

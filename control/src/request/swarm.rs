@@ -389,11 +389,13 @@ fn check(spec: &ClusterSpec) -> Result<(), Refusal> {
     for server in &spec.ca_config.external_cas {
         let (protocol, url) = (&server.protocol, &server.url);
         if !protocol.eq_ignore_ascii_case("cfssl") {
-            let message = format!("invalid protocol: {protocol:?}: external CAs must use \"cfssl\"");
+            let message =
+                format!("invalid protocol: {protocol:?}: external CAs must use \"cfssl\"");
             return Err(Refusal::invalid(message));
         }
         if !url.starts_with("https://") {
-            let message = format!("the URL of an external CA must begin with https://, got {url:?}");
+            let message =
+                format!("the URL of an external CA must begin with https://, got {url:?}");
             return Err(Refusal::invalid(message));
         }
     }

@@ -95,7 +95,9 @@ impl Bundle {
             // Extension records between entries would be lost when an entry is omitted.
             let kind = entry.header().entry_type();
             if from != end || !(kind.is_file() || kind.is_dir()) {
-                return Err(within(Error::invalid("a bundle may contain regular files only")));
+                return Err(within(Error::invalid(
+                    "a bundle may contain regular files only",
+                )));
             }
             if to > whole {
                 return Err(within(Error::invalid("unexpected EOF")));

@@ -345,7 +345,9 @@ impl Offer {
         let start = u64::from(part) * PART_BYTES;
         let end = start + PART_BYTES + super::CHUNK_BYTES_MAX as u64;
         let length = buffer.len() as u64;
-        let absent = || Error::not_found("the requested byte range is not stored in this segment of the blob");
+        let absent = || {
+            Error::not_found("the requested byte range is not stored in this segment of the blob")
+        };
         if at < start || at.saturating_add(length) > end {
             return Err(absent());
         }

@@ -4,8 +4,11 @@ use crate::error::{Error, Result};
 use hyper::Uri;
 
 pub(super) fn parse(text: &str) -> Result<Uri> {
-    text.parse()
-        .map_err(|e| Error::internal(format!("the registry returned the invalid URL {text:?}: {e}")))
+    text.parse().map_err(|e| {
+        Error::internal(format!(
+            "the registry returned the invalid URL {text:?}: {e}"
+        ))
+    })
 }
 
 pub(super) fn is_tls(url: &Uri) -> bool {

@@ -134,7 +134,10 @@ impl Store {
         let table = Table::read(&folder).unwrap_or_else(|why| {
             let mut table = Table::before(&folder);
             recovery::complete(&mut table, &blobs, &layers);
-            log::error!("{why}: recovered {} images, which are available again", table.records.len());
+            log::error!(
+                "{why}: recovered {} images, which are available again",
+                table.records.len()
+            );
             // Save it, or the next start would have to rebuild it again.
             if let Err(e) = table.write(&folder) {
                 log::warn!("{e}");

@@ -109,8 +109,10 @@ impl Husks {
     pub(super) fn keep(&self, husk: Draft, blob: &Digest, chain: &Digest) {
         let folder = self.layers.join(chain.hex());
         if let Err(e) = husk.finish(&self.path(blob, chain), &folder, blob) {
-            log::info!("failed to save the tar-split metadata of layer {blob}, keeping its blob \
-             file: {e}");
+            log::info!(
+                "failed to save the tar-split metadata of layer {blob}, keeping its blob \
+             file: {e}"
+            );
         }
     }
 

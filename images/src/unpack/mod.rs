@@ -123,8 +123,10 @@ impl Sieve {
         let mut husk = self.husk.borrow_mut();
         let told = husk.as_mut().map(say);
         if let Some(Err(error)) = told {
-            log::info!("failed to write the tar-split metadata of a layer, keeping its blob file: \
-             {error}");
+            log::info!(
+                "failed to write the tar-split metadata of a layer, keeping its blob file: \
+             {error}"
+            );
             *husk = None;
         }
     }

@@ -77,8 +77,10 @@ fn let_go_later(store: &Store, images: &[Digest]) {
     let holds: Vec<Hold> = images.iter().map(|image| store.hold(image)).collect();
     let mut all = images.iter();
     if let Err(error) = all.try_for_each(|image| store.came_by_itself(image)) {
-        log::warn!("failed to mark the images of a bundle for garbage collection; they remain until \
-         removed manually: {error}");
+        log::warn!(
+            "failed to mark the images of a bundle for garbage collection; they remain until \
+         removed manually: {error}"
+        );
     }
     let later = async move {
         smol::Timer::after(DEPLOYING).await;
@@ -156,11 +158,13 @@ async fn blob<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
 async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     let told = proxy::ask(node, Method::GET, "/swarm", None).await;
-    let told = told.map_err(|e| e.within("the bundle signing keys that this swarm trusts are not known"))?;
+    let told =
+        told.map_err(|e| e.within("the bundle signing keys that this swarm trusts are not known"))?;
     let text = match told {
         Some(bytes) => {
-            let swarm: Value = serde_json::from_slice(&bytes)
-                .map_err(|e| Error::internal(format!("invalid response from the leader to /swarm: {e}")))?;
+            let swarm: Value = serde_json::from_slice(&bytes).map_err(|e| {
+                Error::internal(format!("invalid response from the leader to /swarm: {e}"))
+            })?;
             let labels = swarm.pointer("/Spec/Labels");
             let keys = labels.and_then(|labels| labels.get(KEYS_LABEL));
             keys.and_then(Value::as_str).unwrap_or_default().to_owned()

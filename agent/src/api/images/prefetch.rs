@@ -106,7 +106,8 @@ async fn fetch<B: Backend>(
     login: Option<Login>,
     to: &Sender<Result<Value>>,
 ) -> Result<()> {
-    let status = format!("Pulling {name} from its registry to one node for distribution to the others");
+    let status =
+        format!("Pulling {name} from its registry to one node for distribution to the others");
     let _ = to.send(Ok(json!({"status": status}))).await;
     let platforms: BTreeSet<Platform> = nodes.iter().map(|(about, _)| platform(about)).collect();
     let name = name.to_owned();

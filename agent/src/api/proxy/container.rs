@@ -57,8 +57,12 @@ pub(super) async fn new_exec<B: Backend>(
     if answered.status() != StatusCode::CREATED {
         return Ok(answered.into_reply(None));
     }
-    let made: Value = serde_json::from_slice(&answered.into_bytes().await?)
-        .map_err(|e| Error::internal(format!("invalid create response from node {}: {e}", contact.node)))?;
+    let made: Value = serde_json::from_slice(&answered.into_bytes().await?).map_err(|e| {
+        Error::internal(format!(
+            "invalid create response from node {}: {e}",
+            contact.node
+        ))
+    })?;
     if let Some(id) = made.get("Id").and_then(Value::as_str) {
         execs.remember(id.to_owned(), contact);
     }

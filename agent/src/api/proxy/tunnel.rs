@@ -281,7 +281,9 @@ impl Answered {
         if !self.status().is_success() {
             return match self.into_bytes().await {
                 Err(error) => Err(error),
-                Ok(_) => Err(Error::internal("another node returned an inconsistent response")),
+                Ok(_) => Err(Error::internal(
+                    "another node returned an inconsistent response",
+                )),
             };
         }
         let body = self.response.into_body();
@@ -317,8 +319,9 @@ fn pieces(
     let body = RequestBody::cut(body);
     smol::stream::unfold((body, connection), |(mut body, connection)| async {
         let piece = call::next_piece(&mut body).await?;
-        let piece =
-            piece.map_err(|e| Error::unavailable(format!("lost the connection to the responding node: {e}")));
+        let piece = piece.map_err(|e| {
+            Error::unavailable(format!("lost the connection to the responding node: {e}"))
+        });
         Some((piece, (body, connection)))
     })
 }

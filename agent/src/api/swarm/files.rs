@@ -54,7 +54,8 @@ impl Body {
             )));
         }
         let data = STANDARD.decode(&self.data);
-        let data = data.map_err(|e| Error::invalid(format!("{noun} Data is not valid base64: {e}")))?;
+        let data =
+            data.map_err(|e| Error::invalid(format!("{noun} Data is not valid base64: {e}")))?;
         Ok(Box::new(FileSpec {
             name: self.name,
             labels: self.labels,

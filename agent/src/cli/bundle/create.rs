@@ -41,7 +41,9 @@ fn run(inv: &Invocation) -> Outcome {
     let flags = &inv.flags;
     let output = flags.str("output");
     if output.is_empty() {
-        return Err(Exit::failure("an output file for the bundle is required: use -o FILE"));
+        return Err(Exit::failure(
+            "an output file for the bundle is required: use -o FILE",
+        ));
     }
     let platforms = flags
         .list("platform")

@@ -47,9 +47,12 @@ pub(super) fn source<'a>(
         fs::remove_file(&path)?;
         io::copy(&mut saved, &mut file).map(|_| file)
     });
-    let file =
-        file.map_err(|e| Exit::failure(format!("failed to write the image saved by {name} to a temporary file next to {output}: \
-         {e}")))?;
+    let file = file.map_err(|e| {
+        Exit::failure(format!(
+            "failed to write the image saved by {name} to a temporary file next to {output}: \
+         {e}"
+        ))
+    })?;
     let archive = Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref());
     let archive = Some(archive.map_err(|e| Exit::failure(format!("what {name} saves: {e}")))?);
     Ok(Box::new(Saved { name, archive }))
@@ -91,8 +94,9 @@ impl Source for Node<'_> {
         let Some(text) = there(self.0.client.get_text(&path))? else {
             return Ok(None);
         };
-        let told: Distribution = serde_json::from_str(&text)
-            .map_err(|e| Error::internal(format!("invalid response from the node to {path}: {e}")))?;
+        let told: Distribution = serde_json::from_str(&text).map_err(|e| {
+            Error::internal(format!("invalid response from the node to {path}: {e}"))
+        })?;
         Ok(Some(told.descriptor))
     }
 

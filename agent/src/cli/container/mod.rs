@@ -242,8 +242,10 @@ p pause bool Pause the container meanwhile (the default)"],
         "[OPTIONS]",
         "Remove all stopped containers",
         Arity::Exactly(0),
-        &[". filter filter Remove only containers that match (until=…, label=…)\nf force \
-         bool Do not prompt for confirmation"],
+        &[
+            ". filter filter Remove only containers that match (until=…, label=…)\nf force \
+         bool Do not prompt for confirmation",
+        ],
         plain::prune,
     ),
 ];

@@ -85,7 +85,10 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] SERVICE [SERVICE...]",
         "Display detailed information on services",
         Arity::AtLeast(1),
-        &[inspect::FLAGS, ". pretty bool Print in a human-readable format"],
+        &[
+            inspect::FLAGS,
+            ". pretty bool Print in a human-readable format",
+        ],
         pretty::run,
     ),
     Command::new(

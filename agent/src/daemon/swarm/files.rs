@@ -72,7 +72,8 @@ impl Swarm {
                 Ok(Some(content)) => return Ok(content),
                 Ok(None) => {
                     let node = &manager.node;
-                    why = Error::not_found(format!("manager {node} did not provide it to this node"));
+                    why =
+                        Error::not_found(format!("manager {node} did not provide it to this node"));
                 }
                 Err(error) => why = error.within(format!("manager {}", manager.node)),
             }
@@ -84,8 +85,8 @@ impl Swarm {
     /// node that uses it.
     async fn fetch(&self, manager: &Contact, file: &FileId) -> Result<Option<Content>> {
         let transport = self.transport();
-        let transport =
-            transport.ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
+        let transport = transport
+            .ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
         let lost = |e: std::io::Error| Error::unavailable(e.to_string());
         let mut stream = transport.open(manager, Kind::File).await?;
         stream

@@ -119,7 +119,8 @@ impl Swarm {
             };
         }
         let answered = async {
-            let canceled = || Error::conflict("the join was canceled by a request to leave the swarm");
+            let canceled =
+                || Error::conflict("the join was canceled by a request to leave the swarm");
             outcome.recv().await.unwrap_or_else(|_| Err(canceled()))
         };
         let late = async {
@@ -243,7 +244,9 @@ impl Swarm {
                 false => Error::invalid(reason),
             }),
             // Managers send this only for requests without a token.
-            Ok(JoinAnswer::NotAMember) => Err(Error::unavailable("the manager did not check the join token")),
+            Ok(JoinAnswer::NotAMember) => Err(Error::unavailable(
+                "the manager did not check the join token",
+            )),
             Err(error) if error.message.contains(WRONG_CA) => Err(Error::invalid(format!(
                 "{WRONG_CA}. Expected: {}: the token is another swarm's, or older than its root \
                  certificate",

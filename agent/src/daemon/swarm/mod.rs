@@ -168,8 +168,10 @@ impl Swarm {
         let swarm = self.clone();
         crate::threads::spawn(async move {
             if let Err(error) = swarm.finish_founding().await {
-                log::error!("failed to finish initializing a swarm that was not founded completely: \
-                 {error}");
+                log::error!(
+                    "failed to finish initializing a swarm that was not founded completely: \
+                 {error}"
+                );
             }
             swarm.clone().open_at_start().await;
             crate::threads::spawn(swarm.clone().follow_address()).detach();

@@ -213,7 +213,9 @@ impl Swarm {
 
     async fn renew(&self) -> Result<()> {
         let member = self.member();
-        let member = member.ok_or_else(|| Error::internal("cannot renew the certificate: this node is not a swarm member"))?;
+        let member = member.ok_or_else(|| {
+            Error::internal("cannot renew the certificate: this node is not a swarm member")
+        })?;
         let certificate = member.certificate()?;
         let role = self.wanted(&certificate);
         let has_run_out = certificate.not_after <= self.clock().now();
@@ -341,7 +343,9 @@ impl Swarm {
         let _turn = self.0.turn.lock().await;
         let now = self.member();
         if now.is_none_or(|now| now.cluster != member.cluster) {
-            return Err(Error::conflict("this node left its swarm during the certificate renewal"));
+            return Err(Error::conflict(
+                "this node left its swarm during the certificate renewal",
+            ));
         }
         self.take(member).await
     }

@@ -22,7 +22,9 @@ impl Swarm {
             let addr = moved.addr;
             match self.relocate(moved).await {
                 Ok(()) => log::info!("this node's advertise address changed to {addr}"),
-                Err(error) => log::error!("failed to change this node's advertise address to {addr}: {error}"),
+                Err(error) => {
+                    log::error!("failed to change this node's advertise address to {addr}: {error}")
+                }
             }
         }
     }

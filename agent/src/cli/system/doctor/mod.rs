@@ -189,9 +189,10 @@ fn look_at_nodes(found: &mut Findings, nodes: &[Value]) {
         managers += usize::from(is_manager);
         match node.text("Status.State") {
             "ready" if is_manager && node.text("ManagerStatus.Reachability") == "unreachable" => {
-                let text =
-                    format!("{name} at {addr} is up, but unreachable as a manager: run `info` on \
-                     that node for the cause");
+                let text = format!(
+                    "{name} at {addr} is up, but unreachable as a manager: run `info` on \
+                     that node for the cause"
+                );
                 found.add(State::Problem, "node", &text);
             }
             "ready" => {}

@@ -434,7 +434,9 @@ impl Swarm {
             match self.fetch_layer(key, fetch, &few, asked).await {
                 Ok(()) => return Ok(digest),
                 // Nodes of older versions do not serve uncompressed layers.
-                Err(error) => log::debug!("falling back to the compressed form of layer {layer}: {error}"),
+                Err(error) => {
+                    log::debug!("falling back to the compressed form of layer {layer}: {error}")
+                }
             }
         }
         let packed = Sought::new(layer, Some(size));
@@ -525,7 +527,9 @@ impl Swarm {
             .await;
         let place = format!("node {}", source.node);
         let asked = asked.map_err(|e| Error::unavailable(format!("{place}: {e}")))?;
-        asked.ok_or_else(|| Error::unavailable(format!("no intact copy of layer {layer} on {place}")))
+        asked.ok_or_else(|| {
+            Error::unavailable(format!("no intact copy of layer {layer} on {place}"))
+        })
     }
 }
 

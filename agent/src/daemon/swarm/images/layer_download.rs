@@ -127,8 +127,10 @@ impl Swarm {
                     let is_over = lock(&taking.taker).failed(monotonic(), &source, part);
                     let layer = taking.layer.short();
                     match is_over {
-                        true => log::warn!("failed to download layer {layer} from node {source}: {why}; \
-                         giving up on this node"),
+                        true => log::warn!(
+                            "failed to download layer {layer} from node {source}: {why}; \
+                         giving up on this node"
+                        ),
                         false => log::debug!("node {source}: layer {layer}: {why}"),
                     }
                 }

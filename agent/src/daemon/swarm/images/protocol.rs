@@ -108,7 +108,9 @@ pub(super) async fn hear<T: DeserializeOwned>(
     stream.read_exact(&mut length).await?;
     let length = u32::from_le_bytes(length) as usize;
     if length > max {
-        return Err(wrong(&format!("message too large: {length} bytes, where the limit is {max}")));
+        return Err(wrong(&format!(
+            "message too large: {length} bytes, where the limit is {max}"
+        )));
     }
     // Grow the buffer as data arrives, so that a false length allocates nothing.
     let mut bytes = Vec::new();
@@ -123,7 +125,10 @@ pub(super) async fn within<T>(
 ) -> io::Result<T> {
     or(future, async {
         smol::Timer::after(time).await;
-        Err(io::Error::new(io::ErrorKind::TimedOut, "no response in time"))
+        Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "no response in time",
+        ))
     })
     .await
 }

@@ -153,7 +153,9 @@ impl Swarm {
                     let asked = asked.await;
                     match asked {
                         Ok(answer) => drop(to.send((node.node, answer)).await),
-                        Err(error) => log::debug!("image query to node {} failed: {error}", node.node),
+                        Err(error) => {
+                            log::debug!("image query to node {} failed: {error}", node.node)
+                        }
                     }
                 })
             });

@@ -49,7 +49,10 @@ impl Swarm {
         };
         let answered: io::Result<()> = answered.await;
         if let Err(error) = answered {
-            log::debug!("failed to handle an image request from node {}: {error}", from.node);
+            log::debug!(
+                "failed to handle an image request from node {}: {error}",
+                from.node
+            );
         }
     }
 
