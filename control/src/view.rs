@@ -1,4 +1,5 @@
-//! A read-only view that joins the cluster state with observed state.
+//! The read-only view that the API uses. It combines the desired state from Raft with the node and
+//! task statuses from gossip.
 
 mod tasks;
 

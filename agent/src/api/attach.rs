@@ -254,7 +254,7 @@ pub(super) async fn give_back<B: Backend>(
     if let Err(error) = told {
         log::debug!(
             "failed to release the addresses of container {container}; they remain allocated \
-         for now: {error}"
+             for now: {error}"
         );
     }
 }

@@ -101,7 +101,7 @@ q quiet bool Only ids"],
         Arity::Exactly(0),
         &[
             ". filter filter Remove only matching networks (until=…, label=…)\nf force bool \
-         Do not prompt for confirmation",
+             Do not prompt for confirmation",
         ],
         prune,
     ),

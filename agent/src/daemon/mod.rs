@@ -411,7 +411,7 @@ async fn wait_for(mut signals: Signals) {
         if let Some(Ok(signal)) = signals.next().await {
             log::warn!(
                 "{signal:?} received again: exiting immediately, without waiting for \
-             operations in progress"
+                 operations in progress"
             );
             std::process::exit(128 + signal as i32);
         }

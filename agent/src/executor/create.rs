@@ -144,14 +144,14 @@ impl Executor {
                 if let Err(error) = volumes.remove(&name) {
                     log::warn!(
                         "failed to remove volume {name} after container creation failed: \
-                     {error}"
+                         {error}"
                     );
                 }
             }
             if let Err(error) = executor.0.ledger.remove(&id, Durability::Cached) {
                 log::warn!(
                     "failed to remove the record of container {id} after its creation failed: \
-                 {error}"
+                     {error}"
                 );
             }
             let _ = std::fs::remove_dir_all(executor.folder(&id));

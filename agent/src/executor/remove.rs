@@ -86,7 +86,7 @@ impl Executor {
                 // The disk may be full, so free the container's files and try again.
                 log::warn!(
                     "failed to remove the record of container {id}: {error}; removing its \
-                 files first"
+                     files first"
                 );
                 let _ = disk::remove_tree(folder);
                 executor.0.ledger.remove(id, durability)?;

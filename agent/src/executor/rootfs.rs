@@ -216,7 +216,7 @@ pub(super) fn make_places(layer: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns an image's layers with the mount point layer added as the lowest.
+/// Returns an image's layers on top of `places`, an extra layer that holds only mount points.
 pub(super) fn with_places(places: PathBuf, layers: &[PathBuf]) -> Vec<PathBuf> {
     std::iter::once(places)
         .chain(layers.iter().cloned())

@@ -394,7 +394,7 @@ impl Executor {
         if let Err(error) = self.0.network.detach(id).await {
             log::warn!(
                 "container {id}: failed to detach from the network after a failed start: \
-             {error}"
+                 {error}"
             );
         }
         let folder = self.run_folder(id);

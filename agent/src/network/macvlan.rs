@@ -195,7 +195,7 @@ impl Links {
                     LinkVlan::new(link, index, id).up().build(),
                     format!(
                         "{link} is a VLAN of {on}, but this node's kernel has no VLAN support \
-                     (module 8021q): create that link another way, or use {on}"
+                         (module 8021q): create that link another way, or use {on}"
                     ),
                 )
             }

@@ -456,7 +456,7 @@ impl Core {
                 if let Err(refusal) = self.ports.take(container, protocol, &[host], range) {
                     log::warn!(
                         "network: cannot reserve port {number} again for container \
-                     {container}, which keeps it: {refusal}"
+                         {container}, which keeps it: {refusal}"
                     );
                 }
             }

@@ -183,7 +183,7 @@ impl Core {
             {
                 log::warn!(
                     "network: failed to repair the nftables tables of container {container}: \
-                 {e}"
+                     {e}"
                 );
             }
         }

@@ -6,7 +6,7 @@
 //! The proxy owns the port's socket and all proxied flows. They end when the port is released or
 //! the agent exits.
 //!
-//! Invariant: the packet filter runs first, so only that traffic reaches the proxy.
+//! Invariant: DNAT runs first, so the proxy gets only the three kinds of traffic listed above.
 
 use super::nft::Protocol;
 use rustix::net::{Shutdown, sockopt};

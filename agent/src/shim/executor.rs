@@ -39,7 +39,7 @@ pub(super) struct Confined {
     pub(super) filter: Vec<Instruction>,
     /// Bit mask of the capabilities that the process keeps.
     pub(super) capabilities: u64,
-    /// Whether CAP_SYS_ADMIN was added temporarily to install the filter.
+    /// Whether CAP_SYS_ADMIN was added temporarily to install the seccomp filter.
     pub(super) lent: bool,
     pub(super) tenant: bool,
     /// A working directory that did not exist yet when libcontainer changed directory.

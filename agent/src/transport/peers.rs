@@ -2,7 +2,8 @@
 //!
 //! **Invariants:** at most one connection to a node is in use at a time. After a simultaneous dial,
 //! both sides keep the connection that the lower node ID dialed. Queued messages survive a change
-//! of connection, and lanes switch between messages. State is keyed by node ID, never by address.
+//! of connection, and no message is split across two connections. State is keyed by node ID, never
+//! by address.
 
 use super::limits;
 use super::link::{CloseCode, Link, close};

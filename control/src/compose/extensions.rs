@@ -189,7 +189,7 @@ fn condition(
     Ok((condition, is_required))
 }
 
-/// Returns the label's name for a Compose condition.
+/// Translates a Compose `depends_on` condition to its name in the `skep.depends-on` label.
 fn known(node: &Node) -> Result<&'static str, Problem> {
     let text = node.text()?;
     let known = CONDITIONS.iter().find(|(word, _)| *word == text);

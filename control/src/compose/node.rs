@@ -13,7 +13,7 @@ pub(super) struct Node {
 /// How a value combines with the same field of an earlier file or an extended service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Merge {
-    /// Merge both by the field's rules.
+    /// Merges the earlier and the later file's values, by the usual rule for the field.
     #[default]
     Both,
     /// `!override`: use only the new value.

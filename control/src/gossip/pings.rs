@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const PING_MS: u64 = 200;
 /// Maximum number of nodes pinged at the same time.
 const TARGETS_MAX: usize = 128;
-/// Limit on targets above which unknown nodes are not pinged. A malicious member can invent such
-/// nodes.
+/// An unknown node is pinged only while there are fewer ping targets than this in total, because a
+/// malicious member can invent unknown nodes.
 const STRANGERS_MAX: usize = 32;
 /// An untrusted member may raise this node's SWIM incarnation up to here. Near
 /// the end of its range the node could not refute a suspicion any more.

@@ -1,8 +1,8 @@
 //! Moves tasks onto newly joined nodes. Enabled by the label `skep.rebalance=true` on the cluster
 //! or the service.
 //!
-//! Invariant: moves are start-first, one per service at a time and few in total. A task moves only
-//! while all tasks of its service are running, so a move never leaves a single healthy replica.
+//! Invariant: moves are start-first, one per service at a time and at most `MOVES_MAX` in total. A
+//! task moves only while all tasks of its service are running, so no move costs a healthy replica.
 
 use super::filter::Requirement;
 use super::load::Loads;

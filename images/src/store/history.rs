@@ -1,6 +1,7 @@
 //! Records when each image was last used and by which user (such as a service), to decide the
-//! eviction order when the disk fills up. The history is saved with other table changes and never
-//! triggers a write, because the containers themselves determine what is in use.
+//! eviction order when the disk fills up. The history is written only along with other changes to
+//! the store's metadata. Losing recent entries is harmless, because containers pin the images that
+//! they use.
 
 use crate::digest::Digest;
 use serde::{Deserialize, Serialize};

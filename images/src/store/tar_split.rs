@@ -111,7 +111,7 @@ impl Husks {
         if let Err(e) = husk.finish(&self.path(blob, chain), &folder, blob) {
             log::info!(
                 "failed to save the tar-split metadata of layer {blob}, keeping its blob \
-             file: {e}"
+                 file: {e}"
             );
         }
     }

@@ -125,7 +125,7 @@ impl Sieve {
         if let Some(Err(error)) = told {
             log::info!(
                 "failed to write the tar-split metadata of a layer, keeping its blob file: \
-             {error}"
+                 {error}"
             );
             *husk = None;
         }

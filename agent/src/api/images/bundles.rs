@@ -79,7 +79,7 @@ fn let_go_later(store: &Store, images: &[Digest]) {
     if let Err(error) = all.try_for_each(|image| store.came_by_itself(image)) {
         log::warn!(
             "failed to mark the images of a bundle for garbage collection; they remain until \
-         removed manually: {error}"
+             removed manually: {error}"
         );
     }
     let later = async move {

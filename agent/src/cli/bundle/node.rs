@@ -50,7 +50,7 @@ pub(super) fn source<'a>(
     let file = file.map_err(|e| {
         Exit::failure(format!(
             "failed to write the image saved by {name} to a temporary file next to {output}: \
-         {e}"
+             {e}"
         ))
     })?;
     let archive = Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref());

@@ -244,7 +244,7 @@ p pause bool Pause the container meanwhile (the default)"],
         Arity::Exactly(0),
         &[
             ". filter filter Remove only containers that match (until=…, label=…)\nf force \
-         bool Do not prompt for confirmation",
+             bool Do not prompt for confirmation",
         ],
         plain::prune,
     ),

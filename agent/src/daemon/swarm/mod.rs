@@ -170,7 +170,7 @@ impl Swarm {
             if let Err(error) = swarm.finish_founding().await {
                 log::error!(
                     "failed to finish initializing a swarm that was not founded completely: \
-                 {error}"
+                     {error}"
                 );
             }
             swarm.clone().open_at_start().await;

@@ -129,7 +129,7 @@ impl Swarm {
                     match is_over {
                         true => log::warn!(
                             "failed to download layer {layer} from node {source}: {why}; \
-                         giving up on this node"
+                             giving up on this node"
                         ),
                         false => log::debug!("node {source}: layer {layer}: {why}"),
                     }
