@@ -78,10 +78,8 @@ impl Executor {
             // Nothing is sent: the channel closes after the last byte is read, or on failure.
             let _ = is_read.recv().await;
             if is_held && let Err(error) = self.go_on(&container).await {
-                log::warn!(
-                    "failed to unpause container {} after the commit: {error}",
-                    container.id
-                );
+                let id = &container.id;
+                log::warn!("failed to unpause container {id} after the commit: {error}");
             }
         };
         let made = zip(making, going_on).await.0?;
