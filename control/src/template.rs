@@ -410,7 +410,7 @@ mod tests {
             ("{{/* a }}", "unclosed comment"),
             (
                 "{{.Task.Name.First}}",
-                "no field \".Task.Name.First\" (there are .Service.ID",
+                "no field \".Task.Name.First\" (available fields: .Service.ID",
             ),
             ("{{.task.Slot}}", "no field \".task.Slot\""),
             ("{{range .Service.Labels}}", "unexpected EOF"),

@@ -239,7 +239,7 @@ fn host_process_keeps_its_port_when_a_service_publishes_it() {
     create(&["--label", &label]).ok();
     until("the operator is told", || {
         let warnings = board.info("{{json .Warnings}}");
-        let what = "port 8022 of service web is not published on this node: the process perl";
+        let what = "port 8022 of service web is not published on this node: the port is in use by process perl";
         warnings.contains(what).then_some(())
     });
     assert_eq!(board.visit(8022).ok(), "the board");

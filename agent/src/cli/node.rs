@@ -540,7 +540,7 @@ mod tests {
         let manager = node("n2", "manager", "down");
         assert_eq!(prune_warning(&[up, manager.clone()]), None);
         let told = prune_warning(&[down, manager]).unwrap_or_default();
-        assert!(told.contains(" down:\n  n1 pi at 10.0.0.1\nOne "), "{told}");
+        assert!(told.contains(" down:\n  n1 pi at 10.0.0.1\nA "), "{told}");
     }
 
     #[test]

@@ -394,11 +394,11 @@ fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
         let refused = lab.core().attach(third).unwrap_err().message;
         let reason = "listen tcp4 0.0.0.0:8002: bind: address already in use";
         assert!(refused.ends_with(reason));
-        assert!(refused.contains("): the process "), "{refused}");
+        assert!(refused.contains("in use by process "), "{refused}");
         let routes = service("none", &[&first], 8002);
         lab.core().set_routes(&routes).unwrap();
         let troubles = lab.core().troubles.clone();
-        let what = "WARNING: port 8002 of service web is not published on this node: the process ";
+        let what = "WARNING: port 8002 of service web is not published on this node: the port ";
         assert!(
             troubles
                 .iter()

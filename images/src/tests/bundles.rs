@@ -201,7 +201,9 @@ fn merges_platforms_from_several_sources_and_filters_them() {
     assert_eq!(listed(&boards).unwrap(), ["linux/arm64", "linux/arm/v7"]);
     let refused = listed(&["linux/riscv64".parse().unwrap()]).unwrap_err();
     assert!(
-        refused.message.contains("none for linux/riscv64"),
+        refused
+            .message
+            .contains("no image for platform linux/riscv64"),
         "{refused}"
     );
 }

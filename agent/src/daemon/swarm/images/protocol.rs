@@ -146,7 +146,7 @@ mod tests {
         smol::future::block_on(async {
             let mut endless = smol::io::repeat(0xff);
             let refused = hear::<Vec<u8>>(&mut endless, 100).await.unwrap_err();
-            let says = "it says 4294967295 bytes, where 100 fit";
+            let says = "message too large: 4294967295 bytes, where the limit is 100";
             assert_eq!(refused.to_string(), says);
 
             let mut said = Vec::new();
