@@ -29,7 +29,7 @@ const REMOTES_MAX: usize = 16;
 /// Part of the TLS error when the token belongs to another swarm.
 const WRONG_CA: &str = "remote CA does not match fingerprint";
 /// Part of the TLS error when the remote node is a worker.
-const NO_MANAGER: &str = "is no manager";
+const NO_MANAGER: &str = "is not a manager";
 
 /// The state of the current join attempt, or the result of the last one.
 #[derive(Default)]
