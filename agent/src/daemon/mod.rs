@@ -1,5 +1,5 @@
 //! The agent daemon: connects the subsystems and runs the single loop that drives the
-//! engine (`spine`). It makes no decisions itself. `keeper` is the log writer thread.
+//! engine (`engine_loop`). It makes no decisions itself. `log_writer` is the log writer thread.
 //!
 //! ```text
 //!   api ──request──► spine ──step──► engine

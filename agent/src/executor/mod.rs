@@ -2,7 +2,7 @@
 //! probes are reported to the engine as observations. All containers are created the same
 //! way: a service's task is converted to the same request as `docker create`.
 //!
-//! Owns the table of this node's containers, their records (one shared log, see `ledger`)
+//! Owns the table of this node's containers, their records (one shared log, see `record_log`)
 //! and their files under `tasks/<id>/`. It has no access to HTTP or the cluster state: it
 //! receives steps from the engine and sends back observations.
 //!
@@ -22,14 +22,14 @@
 //! | file | responsibility |
 //! |---|---|
 //! | `record`, `names` | stored data, the state machine and names; no I/O |
-//! | `ledger` | the record log on disk |
+//! | `record_log` | the record log on disk |
 //! | `table`, `container` | containers in memory, and lookup by name |
 //! | `create`, `mounts`, `image` | container creation |
-//! | `start`, `exit`, `stop`, `remove`, `adopt` | the lifecycle |
+//! | `start`, `exit`, `stop`, `remove`, `restore` | the lifecycle |
 //! | `exec`, `stdio`, `health` | processes and streams in a container |
 //! | `rootfs`, `archive`, `changes`, `commit` | a container's files |
-//! | `door` | the stable API socket for containers |
-//! | `task`, `files`, `ask` | the engine's steps; secrets and configs; requests to other nodes |
+//! | `api_socket` | the stable API socket for containers |
+//! | `task`, `files`, `cluster_requests` | the engine's steps; secrets and configs; requests to other nodes |
 //! | `networks`, `links` | network connect and disconnect; links on the default bridge |
 //! | `snapshot`, `stats` | data for inspect and stats |
 

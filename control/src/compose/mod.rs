@@ -13,9 +13,9 @@
 //! | `read`, `node` | build a tree of values with source positions |
 //! | `interpolate`, `dotenv`, `envfile` | variables |
 //! | `include`, `select` | referenced files; selection of services |
-//! | `words`, `beyond` | Compose-only keys; skep's extensions |
+//! | `docker_keys`, `extensions` | Compose-only keys; skep's extensions |
 //! | `model`, `part` | the data model; parsing, merging and printing of each part |
-//! | `settle` | resolve what depends on the whole file and its environment |
+//! | `resolve` | resolve what depends on the whole file and its environment |
 //! | `specs` | convert the stack to API specs |
 
 mod docker_keys;

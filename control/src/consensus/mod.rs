@@ -15,7 +15,7 @@
 //! A member makes two kinds of promise: one vote per term, and acknowledgements that entries
 //! are on its disk. A node restored from an old disk image has lost some of both and cannot
 //! detect this locally. So a member starts *unverified*: it neither votes nor acknowledges
-//! entries, and requests the log positions of its peers (`greeting`). Responses must echo a
+//! entries, and requests the log positions of its peers (`handshake`). Responses must echo a
 //! nonce of this incarnation, so messages from or to earlier incarnations do not count.
 //! Once all other voters have responded, or after two seconds a majority that excludes
 //! itself, it continues under these rules:

@@ -1,8 +1,8 @@
 //! Leaderless gossip: SWIM membership, and a signed record per node that every node stores.
 //!
 //! Members probe each other with datagrams (`swim`). Each node publishes one record (`record`).
-//! Changes go at once to a few random members, which forward them for a few rounds (`spread`).
-//! Periodic digest comparisons with a random member repair missed updates (`sync`). In a large
+//! Changes go at once to a few random members, which forward them for a few rounds (`broadcast`).
+//! Periodic digest comparisons with a random member repair missed updates (`anti_entropy`). In a large
 //! cluster, each node does all this with a fixed subset of the members (`neighbours`).
 //!
 //! Invariants: a record is accepted only if its owner signed it, and a datagram only if its source

@@ -2,7 +2,7 @@
 //!
 //! Invariants: when idle, a node only sends a probe every [`PROBE_EVERY`] and answers those of
 //! others. A late wake-up postpones every deadline, so that a stall of this process is not held
-//! against its peers. A second-hand report alone never marks a member down (see [`doubt`]).
+//! against its peers. A second-hand report alone never marks a member down (see [`suspicion`]).
 
 use super::identity::{Code, Identity, believable};
 use super::neighbours::{Horizon, NEIGHBOURS, Neighbours};

@@ -1,4 +1,4 @@
-//! Loads and saves image archives. Loading has two phases: `intake` streams every file into the
+//! Loads and saves image archives. Loading has two phases: `ingest` streams every file into the
 //! blob store, in any order, and `load` then parses the metadata and creates the images. The store
 //! itself is independent of archive formats.
 

@@ -14,7 +14,7 @@
 //!
 //! A "document" is an image's index, manifest or config.
 //!
-//! **Invariant:** a worker can resolve a name or download content only if `need` allows it.
+//! **Invariant:** a worker can resolve a name or download content only if `authorization` allows it.
 //!
 //! `skep_control::share` decides which part goes to which node. `skep_images` verifies the
 //! received data.
